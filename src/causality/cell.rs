@@ -13,8 +13,7 @@ use super::hlc::Stamp;
 use super::key_summary::KeySummary;
 use super::payload::Payload;
 use super::text::StringData;
-use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint, split_varint};
-use redynamo_base::id::ActorId;
+use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::invariant::enforce;
 use redynamo_base::wire::wire;
 
@@ -114,6 +113,24 @@ pub struct DotComparison {
 }
 
 impl Cell {
+    pub const EMPTY: Cell = Cell {
+        versions: SmallVec::new(),
+        summary: None,
+    };
+
+    #[inline]
+    pub fn of_version(version: Version) -> Cell {
+        Cell {
+            versions: SmallVec::from([version]),
+            summary: None,
+        }
+    }
+
+    #[inline]
+    pub fn into_versions(self) -> SmallVec<Version, 1> {
+        self.versions
+    }
+
     /// Returns an empty cell without allocating one.
     #[inline]
     pub fn shared_empty() -> Arc<Cell> {
@@ -410,32 +427,6 @@ impl Cell {
             cell.summary = Some(Box::new(KeySummary::read(reader)?));
         }
         Ok(cell)
-    }
-
-    /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `to_bytes` copies or shares the value's bytes.
-    #[inline(always)]
-    pub fn read_single_value(stored: &[u8], to_bytes: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
-        let (dot, stamp, value) = Cell::split_single_value(stored)?;
-        let payload = Payload::Value(super::Value::without_expiry(to_bytes(value)));
-        Some(Cell {
-            versions: SmallVec::from([Version {
-                dot,
-                stamp,
-                payload,
-            }]),
-            summary: None,
-        })
-    }
-
-    /// Returns the parts of a stored cell, if it has one value and no expiry.
-    #[inline(always)]
-    pub fn split_single_value(stored: &[u8]) -> Option<(Dot, Stamp, &[u8])> {
-        let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
-        let (counter, rest) = split_varint(rest)?;
-        let (stamp, rest) = rest.split_first_chunk()?;
-        let (len, value) = split_varint(rest.strip_prefix(&[super::payload::VALUE])?)?;
-        let dot = Dot::new(ActorId(u64::from_be_bytes(*actor)), counter);
-        (len == value.len() as u64).then_some((dot, Stamp(u64::from_be_bytes(*stamp)), value))
     }
 
     /// Decodes the output of [`Cell::put`].

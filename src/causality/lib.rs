@@ -15,6 +15,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod cell;
+mod cell_ref;
 pub mod clock;
 pub mod context;
 pub mod counter;
@@ -30,6 +31,7 @@ pub mod text;
 
 pub use cell::DotComparison;
 pub use cell::{Cell, RowChange, Version};
+pub use cell_ref::{CellRef, PlainCell};
 pub use clock::{Clock, KnownDots};
 pub use dot::Dot;
 pub use hlc::{Hlc, Moment, Stamp};

@@ -155,7 +155,7 @@ pub struct Expiry {
 }
 
 pub(super) const VALUE: u8 = 1;
-const VALUE_WITH_METADATA: u8 = 2;
+pub(super) const VALUE_WITH_METADATA: u8 = 2;
 const SHARE_FIRST: u8 = 3;
 const SHARE: u8 = 4;
 const SHARE_WIDE: u8 = 5;

@@ -109,7 +109,7 @@ impl Rows {
             );
             if head == *row && summarize::added_tombstones(&before, &cell).next().is_some() {
                 let clear = summarize::added_tombstone_union(&before, &cell);
-                for (row, cell) in reindex::index_updates_for_key(self, &head, clear.as_ref(), &[])
+                for (row, cell) in reindex::index_updates_for_key(self, &head, clear.as_ref(), None)
                     .expect("rows in memory")
                 {
                     if cell.is_empty() {
@@ -384,19 +384,22 @@ impl TestReplica {
         let mut draft = Draft::new(rows, &self.sealer, context);
         let answer = run(&mut draft)?;
         let (changed, counter) = draft.into_changes_and_dot_counter();
-        let changes: Vec<_> = changed.iter().map(|row| row.change()).collect();
-        assert_all_named(self.actor, before..counter, changes.iter());
+        let row_changes = Vec::from_iter(changed.iter().flat_map(|key| key.row_changes()));
+        assert_all_named(
+            self.actor,
+            before..counter,
+            row_changes.iter().map(|it| &it.1),
+        );
         rows.counter = counter;
-        let mut row_changes = Vec::new();
-        for row in changed {
-            let mut twin = Cell::clone(&row.before);
-            twin.apply(&mut Clock::new(), None, &row.change());
+        let cells = changed.iter().flat_map(|key| key.cells());
+        for ((before, after), (_, change)) in cells.zip(&row_changes) {
+            let mut twin = before.to_cell();
+            twin.apply(&mut Clock::new(), None, change);
             assert_eq!(
                 twin.versions(),
-                row.after.versions(),
+                after.to_cell().versions(),
                 "a change says what became of its row"
             );
-            row_changes.push((row.row.clone(), row.change()));
         }
         rows.take_in(&row_changes);
         self.untold.extend(

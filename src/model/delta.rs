@@ -137,16 +137,27 @@ impl Delta {
 
     /// Encodes the delta. It must come last in its message: see [`Delta::read`].
     pub fn put(&self, out: &mut impl BufMut) {
+        self.put_with_rows(out, self.rows.len(), |out| {
+            for (row, change) in &self.rows {
+                put_bytes(out, row);
+                change.put(out);
+            }
+        });
+    }
+
+    pub(crate) fn put_with_rows<B: BufMut>(
+        &self,
+        out: &mut B,
+        count: usize,
+        put_rows: impl FnOnce(&mut B),
+    ) {
         put_region(self.region, out);
         out.put_u8(u8::from(self.clear.is_some()) | u8::from(self.site_dots.is_some()) << 1);
         for clock in self.clear.iter().chain(self.site_dots.as_deref()) {
             clock.put(out);
         }
-        put_varint(out, self.rows.len() as u64);
-        for (row, change) in &self.rows {
-            put_bytes(out, row);
-            change.put(out);
-        }
+        put_varint(out, count as u64);
+        put_rows(out);
         put_dots(out, &self.kept);
         put_dots(out, self.first.as_slice());
     }
@@ -179,7 +190,7 @@ impl Delta {
 }
 
 /// The estimated overhead per row in a delta, excluding key and data.
-const ROW_OVERHEAD_BYTES: usize = 64;
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Returns whether a change increments a counter and sets no value.
 #[inline]

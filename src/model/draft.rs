@@ -3,6 +3,8 @@
 //!
 //! A draft assigns a dot to each new version and records the versions that it replaces. A version that is created and replaced in
 //! the same draft is not replicated. Its dot is sent as superseded, so that clocks have no gaps.
+//!
+//! Of each key it holds the head row, and one list of [`ElementEdits`].
 
 mod collections;
 mod deadlines;
@@ -30,13 +32,14 @@ pub use self::collections::eager_counter_delete_max_rows;
 pub use self::fencing::{Fencing, range_deletion_has_final_total};
 use self::key_changes::KeyChanges;
 pub(crate) use self::regions::DraftScope;
-pub use self::regions::RegionChanges;
 pub use self::remnants::Remnant;
 pub use self::site_merge::{SiteChanges, is_shared_between_sites};
 pub use self::working_set::KeyTransition;
 pub(crate) use self::working_set::WorkingSet;
 use super::DbSet;
+use super::changed_keys::{ChangedKey, RegionChanges};
 use super::delta::Delta;
+use super::element_edits::ElementEdits;
 use super::image::VisibleValues;
 use super::key_reader::{KeyReader, KindSummaries};
 use super::long_member;
@@ -56,8 +59,8 @@ use redynamo_causality::counter::{
 };
 use redynamo_causality::expiry::{self, Deadline};
 use redynamo_causality::{
-    Cell, Clock, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, StringData, Value,
-    Version,
+    Cell, CellRef, Clock, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, StringData,
+    Value, Version,
 };
 use redynamo_ring::partition::Partitions;
 
@@ -95,6 +98,20 @@ impl DraftContext {
         if shared.contains(self.region.db) {
             (self.backing, self.fencing) = (ReplicaBacking::TwoSites, Fencing::Unfenced);
         }
+    }
+
+    #[inline]
+    fn issue_dot(&mut self) -> Dot {
+        self.counter += 1;
+        Dot::new(self.actor, self.counter)
+    }
+
+    /// Returns the stamp for a version that expires at `deadline`. It is capped at the deadline: stamps can run ahead of the wall
+    /// clock, and a version stamped after its deadline would never expire.
+    #[inline]
+    fn stamp_capped_at(&self, deadline: Deadline) -> Stamp {
+        let stamp = self.moment.stamp;
+        (deadline.ms()).map_or(stamp, |ms| stamp.min(Stamp::first_in_ms(ms)))
     }
 
     /// Returns whether the write may be on either side of a network partition.
@@ -152,27 +169,31 @@ pub struct Draft<'a> {
     names_unissued: bool,
 }
 
-/// A row loaded into the draft, with its original and current content.
+/// A key loaded into the draft.
+struct LoadedKey {
+    head: Bytes,
+    row: Row,
+    /// Whether the key has or had a collection.
+    more: bool,
+    /// The state of the key's collections, if the draft has changed them.
+    collections: Option<Box<Collections>>,
+    elements: Option<Box<ElementEdits>>,
+    /// The edits in the order of their rows, once the key has been scanned after a change.
+    sorted: Option<Box<KeyChanges>>,
+    /// The number of the last savepoint that saved this key, and the key's index in that savepoint.
+    kept: Option<(u32, u32)>,
+    /// Whether its elements have got versions of another site.
+    has_site_elements: bool,
+    site_dots: Option<Arc<Clock>>,
+}
+
+/// The original and current content of a head row, or of an element while it is edited as a whole cell.
 struct Row {
-    key: Bytes,
     before: Arc<Cell>,
     cell: Arc<Cell>,
     made: SmallVec<Dot, 1>,
     superseded: SmallVec<Dot, 2>,
-    /// For a head row, whether the key has or had a collection.
-    more: bool,
-    /// For a head row, the state of the key's collections if the draft has changed them.
-    collections: Option<Box<Collections>>,
-    /// The number of the last savepoint that saved this row, and the row's index in that savepoint.
-    kept: Option<(u32, u32)>,
-    /// The position of the key's head row, which a draft always loads first.
-    head_at: u32,
-    /// Links the rows of a key: from its head row to the element that was loaded last, and from each to the one before.
-    previous_at: u32,
-    /// For a head row, the position of the key's sorted changes, once it has been scanned after a change.
-    changes_at: Option<u32>,
     has_site_versions: bool,
-    site_dots: Option<Arc<Clock>>,
 }
 
 /// The state of a key's collections after the draft's changes.
@@ -182,51 +203,6 @@ struct Collections {
     cleared: bool,
     /// The current summary of each data type.
     parts: KindSummaries,
-}
-
-/// A row that a draft changed.
-#[derive(Debug, Clone)]
-pub struct ChangedRow {
-    pub row: Bytes,
-    pub before: Arc<Cell>,
-    pub after: Arc<Cell>,
-    /// The dots that the draft issued for this row, including those that it superseded itself.
-    pub made: SmallVec<Dot, 1>,
-    /// Dots that the draft observed and replaced.
-    pub superseded: SmallVec<Dot, 2>,
-    /// Whether its new versions include those of another site, whose dots are not in `made`.
-    pub has_site_versions: bool,
-    /// For one row of a region: see [`Delta::site_dots`].
-    pub site_dots: Option<Arc<Clock>>,
-}
-
-impl ChangedRow {
-    /// Returns the change to send to other replicas.
-    pub fn change(&self) -> RowChange {
-        let versions = self.after.versions().iter();
-        let new = versions.filter(|version| !self.before.contains_dot(version.dot));
-        RowChange {
-            new: new.cloned().collect(),
-            superseded: self.superseded.clone(),
-        }
-    }
-
-    /// Returns whether the change discarded a counter's increments, as SET or DEL does.
-    pub fn cancels_increments(&self) -> bool {
-        let goes_on = |name| has_counter_share(&self.after, name);
-        let before = self.before.versions().iter();
-        let taken = before.filter(|version| self.superseded.contains(&version.dot));
-        taken
-            .filter_map(counter_share_of)
-            .any(|(name, _)| !goes_on(name))
-    }
-
-    /// Returns the dots of the versions that the change left in place.
-    pub fn surviving_dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.before
-            .dots()
-            .filter(|dot| self.after.contains_dot(*dot))
-    }
 }
 
 impl<'a> Draft<'a> {
@@ -280,7 +256,7 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let more = !self.head_with_summaries(key)?.kind_summaries().is_empty();
         let clear = more.then(|| self.row_source.region_clock(&self.head_row_key(key)));
-        let context = Context::from_versions(self.load_head_row(key)?.cell.versions());
+        let context = Context::from_versions(self.load_key(key)?.row.cell.versions());
         Ok(Context { clear, ..context }.sign_and_encode(self.sealer, self.db(), key))
     }
 
@@ -330,18 +306,18 @@ impl<'a> Draft<'a> {
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.has_read = true;
         let now = self.now();
-        let row = self.load_head_row(key)?;
-        let text = VisibleRow::of(&row.cell, now).is_some();
-        Ok(text || (row.more && self.kind(key)?.is_some()))
+        let loaded = self.load_key(key)?;
+        let text = VisibleRow::of(&loaded.row.cell, now).is_some();
+        Ok(text || (loaded.more && self.kind(key)?.is_some()))
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
     pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         self.has_read = true;
         let now = self.now();
-        let row = self.load_head_row(key)?;
-        let text = VisibleRow::of(&row.cell, now).map(|visible| visible.deadline());
-        if !row.more {
+        let loaded = self.load_key(key)?;
+        let text = VisibleRow::of(&loaded.row.cell, now).map(|visible| visible.deadline());
+        if !loaded.more {
             return Ok(text);
         }
         Ok(self.contents(key)?.collections_deadline().or(text))
@@ -350,7 +326,7 @@ impl<'a> Draft<'a> {
     /// Returns the cell of `key`, including the draft's changes.
     pub fn head_cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         self.has_read = true;
-        Ok(self.load_head_row(key)?.cell.clone())
+        Ok(self.load_key(key)?.row.cell.clone())
     }
 
     /// Returns the committed head row of `key`, ignoring the draft's changes. Unlike other reads, this does not make the command
@@ -364,7 +340,7 @@ impl<'a> Draft<'a> {
     pub fn string_siblings(&mut self, key: &[u8]) -> Result<Option<VisibleValues>, Fault> {
         self.has_read = true;
         let now = self.now();
-        let cell = self.load_head_row(key)?.cell.clone();
+        let cell = self.load_key(key)?.row.cell.clone();
         Ok(VisibleValues::from_cell(
             &*self.load_large_values(cell)?,
             now,
@@ -381,7 +357,7 @@ impl<'a> Draft<'a> {
     pub fn set_string_data(&mut self, key: &[u8], data: StringData, ttl: Ttl) -> Result<(), Fault> {
         self.has_read |= ttl == Ttl::Keep;
         let at = self.editor().find_or_load_head(key)?;
-        let carried = match (ttl, self.rows.row_at(at).more) {
+        let carried = match (ttl, self.rows.key_at(at).more) {
             (_, false) => ttl,
             (ttl, true) => self.delete_collections_carrying_ttl(key, ttl)?,
         };
@@ -393,7 +369,7 @@ impl<'a> Draft<'a> {
     /// they may be acknowledged writes, and `data` was not derived from them.
     pub fn replace_winning_value(&mut self, key: &[u8], data: StringData) -> Result<(), Fault> {
         self.has_read = true;
-        if self.load_head_row(key)?.more {
+        if self.load_key(key)?.more {
             self.delete_collections_carrying_ttl(key, Ttl::Keep)?;
         }
         self.edit_head_row(key)?.replace_winning_value(data);
@@ -409,7 +385,7 @@ impl<'a> Draft<'a> {
     #[inline]
     fn edit_counter(&mut self, key: &[u8]) -> Result<RowEdit<'_>, Fault> {
         self.has_read = true;
-        if self.load_head_row(key)?.more {
+        if self.load_key(key)?.more {
             self.open_key_for_write(key, Kind::Text)?;
             self.editor().delete_collections(key)?;
         }
@@ -419,10 +395,10 @@ impl<'a> Draft<'a> {
     /// Removes `key`, and returns whether it existed.
     pub fn remove(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.has_read = true;
-        let mut row = self.edit_head_row(key)?;
-        if row.row.more {
+        if self.load_key(key)?.more {
             return self.remove_collection_key(key);
         }
+        let mut row = self.edit_head_row(key)?;
         if row.visible().is_none() {
             return Ok(false);
         }
@@ -433,7 +409,7 @@ impl<'a> Draft<'a> {
     /// Sets or removes the deadline of `key`, and returns whether the key exists.
     pub fn set_deadline(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
         self.has_read = true;
-        if self.load_head_row(key)?.more {
+        if self.load_key(key)?.more {
             return self.set_collection_key_deadline(key, deadline);
         }
         let mut row = self.edit_head_row(key)?;
@@ -446,7 +422,7 @@ impl<'a> Draft<'a> {
 
     /// Replaces all content of `key` with `values`, preserving siblings.
     pub fn put_string_siblings(&mut self, key: &[u8], values: &VisibleValues) -> Result<(), Fault> {
-        if self.load_head_row(key)?.more {
+        if self.load_key(key)?.more {
             self.delete_collections_carrying_ttl(key, Ttl::Set(Deadline::Never))?;
         }
         self.edit_head_row(key)?.put_visible_values(values);
@@ -472,9 +448,10 @@ impl<'a> Draft<'a> {
     pub fn remove_with_context(&mut self, key: &[u8], context: &Context) -> Result<bool, Fault> {
         self.check_dots_issued(key, context)?;
         self.editor().delete_elements_covered_by(key, context)?;
+        let more = self.load_key(key)?.more;
         let mut row = self.edit_head_row(key)?;
         row.remove_with_context(context);
-        if row.row.more {
+        if more {
             return Ok(self.kind(key)?.is_some());
         }
         Ok(row.visible().is_some())
@@ -488,14 +465,14 @@ impl<'a> Draft<'a> {
         should_delete_field: impl Fn(&Bytes) -> bool,
     ) -> Result<bool, Fault> {
         self.has_read = true;
-        let mut row = self.edit_head_row(key)?;
-        if row.row.more {
+        if self.load_key(key)?.more {
             return self.delete_expired_collections(
                 key,
                 &should_delete_field,
                 super::key_reader::PAGE_ROWS as u64,
             );
         }
+        let mut row = self.edit_head_row(key)?;
         let spent = |version: &Version| version.payload.is_tombstone();
         if row.row.versions().all(spent) || row.visible().is_some() {
             return Ok(false);
@@ -506,29 +483,24 @@ impl<'a> Draft<'a> {
 
     /// Returns the number of concurrent values of `key`, for enforcing the sibling limit.
     pub fn sibling_count(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        Ok(self.load_head_row(key)?.cell.value_versions().count())
+        Ok(self.load_key(key)?.row.cell.value_versions().count())
     }
 
-    /// Returns the changed rows and the last dot counter issued.
-    pub fn into_changes_and_dot_counter(mut self) -> (SmallVec<ChangedRow, 1>, u64) {
-        if invariant::is_checking() {
-            self.rows
-                .iter()
-                .for_each(|row| row.assert_delta_reproduces_change(self.scope.context()));
-        }
-        // Use a plain loop, because an iterator chain would copy each row in memory more often.
+    /// Returns the changed keys and the last dot counter issued.
+    pub fn into_changes_and_dot_counter(mut self) -> RegionChanges {
+        // Use a plain loop, because an iterator chain would copy each key in memory more often.
         let mut changed = SmallVec::with_capacity(self.rows.len());
-        for row in self.rows.drain() {
-            if row.is_changed() {
-                changed.push(row.into_changed_row());
+        for key in self.rows.drain() {
+            if let Some(key) = key.into_changed(self.scope.context()) {
+                changed.push(key);
             }
         }
         (changed, self.scope.context().counter)
     }
 
-    fn load_head_row(&mut self, key: &[u8]) -> Result<&Row, Fault> {
+    fn load_key(&mut self, key: &[u8]) -> Result<&LoadedKey, Fault> {
         let at = self.editor().find_or_load_head(key)?;
-        Ok(self.rows.row_at(at))
+        Ok(self.rows.key_at(at))
     }
 
     fn edit_head_row(&mut self, key: &[u8]) -> Result<RowEdit<'_>, Fault> {
@@ -553,12 +525,63 @@ impl<'a> Draft<'a> {
     }
 }
 
-impl Row {
+impl LoadedKey {
+    fn has_head_changed(&self) -> bool {
+        self.row.is_changed() || self.site_dots.is_some()
+    }
+
     fn is_changed(&self) -> bool {
-        !self.made.is_empty()
-            || !self.superseded.is_empty()
-            || self.has_site_versions
-            || self.site_dots.is_some()
+        self.has_head_changed() || self.elements.as_ref().is_some_and(|it| it.has_changes())
+    }
+
+    #[inline(always)]
+    fn into_changed(self, context: &DraftContext) -> Option<ChangedKey> {
+        if invariant::is_checking() {
+            self.assert_delta_reproduces_change(context);
+        }
+        let has_head_changed = self.has_head_changed();
+        let elements = self.elements.and_then(ElementEdits::finish);
+        (has_head_changed || elements.is_some()).then(|| ChangedKey {
+            head: self.head,
+            before: self.row.before,
+            after: strings::edits_to_patches(self.row.cell),
+            made: self.row.made,
+            superseded: self.row.superseded,
+            has_head_changed,
+            site_dots: self.site_dots,
+            elements,
+        })
+    }
+
+    fn assert_delta_reproduces_change(&self, context: &DraftContext) {
+        self.row.assert_delta_reproduces_change(context);
+        for edit in self.elements.iter().flat_map(|it| it.iter()) {
+            let is_made = |dot: &Dot| dot.actor == context.actor && !edit.before.contains_dot(*dot);
+            let row = Row {
+                before: Arc::new(edit.before.to_cell()),
+                cell: Arc::new(edit.after.to_cell()),
+                made: edit.after.dots().filter(is_made).collect(),
+                superseded: edit.superseded().collect(),
+                has_site_versions: self.has_site_elements,
+            };
+            row.assert_delta_reproduces_change(context);
+        }
+    }
+}
+
+impl Row {
+    fn new(before: Arc<Cell>, cell: Arc<Cell>) -> Row {
+        Row {
+            before,
+            cell,
+            made: SmallVec::new(),
+            superseded: SmallVec::new(),
+            has_site_versions: false,
+        }
+    }
+
+    fn is_changed(&self) -> bool {
+        !self.made.is_empty() || !self.superseded.is_empty() || self.has_site_versions
     }
 
     fn versions(&self) -> std::slice::Iter<'_, Version> {
@@ -611,18 +634,6 @@ impl Row {
                     "version {dot} extends counter share {share}, which may be newer on other nodes"
                 );
             }
-        }
-    }
-
-    fn into_changed_row(self) -> ChangedRow {
-        ChangedRow {
-            row: self.key,
-            before: self.before,
-            after: strings::edits_to_patches(self.cell),
-            made: self.made,
-            superseded: self.superseded,
-            has_site_versions: self.has_site_versions,
-            site_dots: self.site_dots,
         }
     }
 

@@ -53,11 +53,11 @@ impl Rows {
     }
 
     /// Runs and commits a draft, and returns the changes to apply on the other replica.
-    fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<ChangedRow> {
+    fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<ChangedKey> {
         self.edit_at(NOW, share)
     }
 
-    fn edit_at(&mut self, now: u64, share: impl FnOnce(&mut Draft)) -> Vec<ChangedRow> {
+    fn edit_at(&mut self, now: u64, share: impl FnOnce(&mut Draft)) -> Vec<ChangedKey> {
         let sealer = sealer();
         let context = self.context(now);
         let mut draft = Draft::new(self, &sealer, context);
@@ -67,7 +67,7 @@ impl Rows {
         for row in &changed {
             self.apply(row);
             assert_eq!(
-                self.cells[&row.row], row.after,
+                self.cells[&row.head], row.after,
                 "the change says what became of the row"
             );
         }
@@ -94,9 +94,11 @@ impl Rows {
         }
     }
 
-    fn apply(&mut self, changed: &ChangedRow) {
-        let cell = Arc::make_mut(self.cells.entry(changed.row.clone()).or_default());
-        cell.apply(&mut self.clock, None, &changed.change());
+    fn apply(&mut self, changed: &ChangedKey) {
+        for (row, change) in changed.row_changes() {
+            let cell = Arc::make_mut(self.cells.entry(row).or_default());
+            cell.apply(&mut self.clock, None, &change);
+        }
     }
 
     fn read<T>(&mut self, share: impl FnOnce(&mut Draft) -> T) -> T {
@@ -172,7 +174,7 @@ fn versions_overwritten_within_a_draft_are_replicated_only_as_superseded_dots() 
     let [changed] = changed.as_slice() else {
         panic!("one row")
     };
-    let change = changed.change();
+    let (_, change) = changed.row_changes().next().unwrap();
     assert_eq!(change.new.len(), 1);
     assert_eq!(change.new[0].dot, Dot::new(ActorId(1), 3));
     assert_eq!(
@@ -507,10 +509,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Returns whether any of the changes adds or supersedes the version `dot`.
-fn names(changed: &[ChangedRow], dot: Dot) -> bool {
-    changed.iter().map(ChangedRow::change).any(|change| {
-        change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot)
-    })
+fn names(changed: &[ChangedKey], dot: Dot) -> bool {
+    changed
+        .iter()
+        .flat_map(ChangedKey::row_changes)
+        .any(|(_, change)| {
+            change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot)
+        })
 }
 
 proptest! {
@@ -519,7 +524,7 @@ proptest! {
     #[test]
     fn deltas_list_every_issued_dot_and_replicas_that_exchange_them_converge(steps in steps()) {
         let mut sides = [Rows::new(1), Rows::new(2)];
-        let mut untold: [Vec<ChangedRow>; 2] = Default::default();
+        let mut untold: [Vec<ChangedKey>; 2] = Default::default();
         for step in steps.iter().chain([&None]) {
             let Some((who, later, verbs)) = step else {
                 for at in 0..2 {

@@ -4,11 +4,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::draft::RegionChanges;
 use super::text::load_without_memory_budget;
-use super::{ChangedRow, Delta, Fault, RowKey};
+use super::{Delta, Fault, RowKey};
 use redynamo_base::codec::{DecodeError, Reader, put_bytes};
-use redynamo_base::id::{ActorId, Db, Partition, Region, Term};
+use redynamo_base::id::{Db, Partition, Region, Term};
 use redynamo_base::wire::wire;
 use redynamo_causality::cell::value_data_by_dot;
 use redynamo_causality::text::{LargeString, Loan};
@@ -215,54 +214,6 @@ pub fn replace_value_data(
         }
     }
     Ok(())
-}
-
-/// Issues an extra dot if a step has no changes in this region, or changes a row only by deleting versions. Neither would
-/// otherwise issue a dot, but each part of a step needs one as its id, and `WAIT` needs one to tell from a replica's clock
-/// whether it has applied the deletion. A patch needs one too: a replica may drop the patch, and must still know that the part
-/// committed.
-pub fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
-    *counter += u64::from(changed.is_empty());
-    let needs_marker = |row: &&mut ChangedRow| {
-        row.made.is_empty() || row.after.value_data().any(|it| it.as_patch().is_some())
-    };
-    if let Some(row) = changed.iter_mut().find(needs_marker) {
-        *counter += 1;
-        row.made.push(Dot::new(actor, *counter));
-        row.superseded.push(Dot::new(actor, *counter));
-    }
-}
-
-/// Issues all dots up to `last` as superseded ones, so that a reservation leaves no gap in the clocks. A part without rows cannot.
-pub fn use_dots_up_to(last: Dot, (changed, counter): &mut RegionChanges) {
-    if let Some(row) = changed.first_mut() {
-        let unused = (*counter + 1..=last.counter).map(|counter| Dot::new(last.actor, counter));
-        row.made.extend(unused.clone());
-        row.superseded.extend(unused);
-        *counter = last.counter;
-    }
-}
-
-/// Builds the delta for a step's changed rows in one region. `first_dot` is the first dot that the step issued there.
-pub fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]) -> Delta {
-    let rows = changed.iter().map(|it| (it.row.clone(), it.change()));
-    Delta {
-        rows: rows.collect(),
-        first: Some(first_dot),
-        site_dots: site_dots_of(changed),
-        ..Delta::new(region)
-    }
-}
-
-/// Returns the [`Delta::site_dots`] of a region's changes.
-#[inline]
-pub fn site_dots_of(changed: &[ChangedRow]) -> Option<Box<Clock>> {
-    let clocks = changed.iter().filter_map(|it| it.site_dots.as_deref());
-    clocks.fold(None, |all: Option<Box<Clock>>, clock| {
-        let mut all = all.unwrap_or_default();
-        all.join(clock);
-        Some(all)
-    })
 }
 
 /// A new coordinator's decision to keep or reject each write proposed in a region in earlier terms.

@@ -7,7 +7,7 @@
 
 use redynamo_base::id::ActorId;
 use redynamo_base::rng::Rng;
-use redynamo_causality::{Cell, Dot, Payload, Stamp, Version};
+use redynamo_causality::{Cell, Dot, Payload, PlainCell, Stamp, Version};
 
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
 pub const MAX_ORDERED_ELEMENTS: u64 = 512;
@@ -21,8 +21,8 @@ const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
 /// Returns a synthetic dot with which an overwritten element keeps its place in insertion order. It is unique to the write
 /// `next_dot`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element,
 /// because counters of different actors are not comparable.
-pub(crate) fn dot_keeping_insertion_order(cell: &Cell, next_dot: Dot) -> Option<Dot> {
-    let (first, _) = first_insertion(cell)?;
+pub(crate) fn dot_keeping_insertion_order(insertion: Insertion, next_dot: Dot) -> Option<Dot> {
+    let (first, _) = insertion?;
     let unique = Rng::new(next_dot.actor.0)
         .next_u64()
         .wrapping_add(next_dot.counter);
@@ -46,17 +46,26 @@ pub fn first_insertion(cell: &Cell) -> Insertion {
     cell.versions().iter().find_map(insertion_dot_and_stamp)
 }
 
+#[inline]
+pub fn insertion_of_plain(plain: &PlainCell) -> Insertion {
+    Some((inserting_dot(plain.dot, plain.generation), plain.stamp))
+}
+
 fn insertion_dot_and_stamp(version: &Version) -> Insertion {
     let first = match &version.payload {
         Payload::Value(value) => value.generation,
         Payload::Share(share) => share.first,
         _ => return None,
     };
-    let first = match first {
-        Some(dot) if dot.counter & SYNTHETIC_DOT_BIT != 0 => {
-            Dot::new(version.dot.actor, dot.counter & !SYNTHETIC_DOT_BIT)
+    Some((inserting_dot(version.dot, first), version.stamp))
+}
+
+#[inline]
+fn inserting_dot(dot: Dot, generation: Option<Dot>) -> Dot {
+    match generation {
+        Some(first) if first.counter & SYNTHETIC_DOT_BIT != 0 => {
+            Dot::new(dot.actor, first.counter & !SYNTHETIC_DOT_BIT)
         }
-        first => first.unwrap_or(version.dot),
-    };
-    Some((first, version.stamp))
+        first => first.unwrap_or(dot),
+    }
 }

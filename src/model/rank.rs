@@ -10,12 +10,16 @@ use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use super::visible::VisibleRow;
-use redynamo_causality::Cell;
+use redynamo_causality::CellRef;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
 #[inline]
-pub fn holds_element(cell: &Cell) -> bool {
-    VisibleRow::of(cell, 0).is_some()
+pub fn holds_element<'a>(cell: impl Into<CellRef<'a>>) -> bool {
+    match cell.into() {
+        CellRef::Empty => false,
+        CellRef::Plain(_) => true,
+        CellRef::Decoded(cell) => VisibleRow::of(cell, 0).is_some(),
+    }
 }
 
 /// Calls `visit` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.

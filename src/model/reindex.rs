@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::element_edits::ElementEdits;
 use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
-use super::summarize::{TouchedRow, element_key_of_index_row, index_row_of, without_tombstoned};
+use super::summarize::{element_key_of_index_row, index_row_of};
 use super::view::{Fault, RowSource};
 use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_base::sort::set_of;
@@ -17,15 +18,16 @@ use redynamo_causality::{Cell, Clock};
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 /// Returns the index updates for a key that `range_tombstone` partly deletes. The caller updates the index rows of
-/// `touched` elements.
+/// the elements in `edits`.
 pub fn index_updates_for_key(
     row_source: &mut impl RowSource,
     head: &Bytes,
     range_tombstone: Option<&Clock>,
-    touched: &[TouchedRow],
+    edits: Option<&ElementEdits>,
 ) -> Result<Rows, Fault> {
     let mut rebuilt = Vec::new();
-    let changes = set_of(touched.iter().map(|touched| &touched.row));
+    let edits = edits.into_iter().flat_map(ElementEdits::iter);
+    let changes = set_of(edits.map(|edit| edit.row_key(head)));
     for tag in [
         RowTag::HASH_ENDS,
         RowTag::ZSET_INDEX,
@@ -64,12 +66,12 @@ pub fn repairs_for_index_row(
     let Some(element) = element_key_of_index_row(&head, row, &index) else {
         return Ok(Vec::new());
     };
-    let clears: Vec<&Clock> = range_tombstone.into_iter().collect();
-    if without_tombstoned(&index, &clears).is_empty() {
+    let is_hidden = |dot| range_tombstone.is_some_and(|it| it.contains(dot));
+    if index.dots().all(is_hidden) {
         return Ok(Vec::new());
     }
-    let cell = row_source.read_row(&element)?;
-    let cell = without_tombstoned(&cell, &clears);
+    let mut cell = Arc::unwrap_or_clone(row_source.read_row(&element)?);
+    cell.retain(|version| !is_hidden(version.dot));
     let right = RowKey::tag_and_element(&element)
         .and_then(|(tag, _)| index_row_of(&head, tag, &element, &cell));
     let right = right.map(|(row, cell)| (row, Arc::new(cell)));

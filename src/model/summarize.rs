@@ -4,40 +4,29 @@
 //! An element has at most one index row. It carries the dots and stamps of the element's versions, so a tombstone or
 //! deadline that hides those hides it too.
 
-use std::borrow::Cow;
-use std::sync::Arc;
-
 use bytes::Bytes;
 
+use super::element_edits::ElementEdit;
 use super::long_member;
 use super::name::{HASH_BYTES, with_hash_prefix};
 use super::row::RowKey;
-use super::score::{SCORE_BYTES, to_sort_key};
+use super::score::{SCORE_BYTES, from_stored_bytes, to_sort_key};
 use super::visible::VisibleRow;
 use redynamo_base::invariant::check;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_causality::counter::{CancelledIncrements, cancelled_by_version, counter_share_of};
 use redynamo_causality::key_summary::{KeySummary, KindSummary};
-use redynamo_causality::{Cell, Clock, Dot, Payload, StringData, Value, Version};
+use redynamo_causality::{Cell, CellRef, Clock, Dot, Payload, StringData, Value, Version};
 
-/// A collection row before and after a change, excluding versions that a range tombstone already hid.
-#[derive(Debug, Clone)]
-pub struct TouchedRow {
-    pub tag: RowTag,
-    pub row: Bytes,
-    pub before: Arc<Cell>,
-    pub after: Arc<Cell>,
-}
-
-/// Computes a key's new summary when its head row changes from `before` to `after` and its `touched` rows change. `clock` is the
-/// region's clock before the change, and `hash` digests a row. Returns `None` if versions may survive a new range tombstone; the
+/// Computes a key's new summary when its head row changes from `before` to `after` and its other rows by `edits`. `clock` is the
+/// region's clock before the change, and `hash` digests a row, given its name. Returns `None` if versions may survive a new range tombstone; the
 /// caller must then [`summary_with_zero_counts`] the rows.
-pub fn updated_key_summary(
+pub fn updated_key_summary<'e>(
     before: &Cell,
     after: &Cell,
-    touched: &[TouchedRow],
+    edits: impl Iterator<Item = ElementEdit<'e>>,
     clock: &Clock,
-    hash: impl Fn(&[u8], &Cell) -> u128,
+    hash: impl Fn(&[u8], CellRef) -> u128,
 ) -> Option<KeySummary> {
     let mut summary = before.summary().cloned().unwrap_or_default();
     let fresh: Vec<&Clock> = added_tombstones(before, after).collect();
@@ -51,14 +40,28 @@ pub fn updated_key_summary(
             summary.hidden.get_or_insert_default().join(clear);
         }
     }
-    for change @ TouchedRow { tag, row, .. } in touched {
-        let Some(kind) = tag.kind() else { continue };
-        let before = without_tombstoned(&change.before, &fresh);
-        let after = without_tombstoned(&change.after, &fresh);
+    for edit in edits {
+        let Some(kind) = edit.tag.kind() else {
+            continue;
+        };
         let part = summary.kind_summary_mut(kind);
-        let name = RowKey::tag_and_element(row).map_or(&[][..], |(_, name)| name);
-        apply_row_change_to_summary(part, *tag, name, &before, &after);
-        part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
+        let mut count = |before: CellRef, after: CellRef| {
+            apply_row_change_to_summary(part, edit.tag, edit.element(), before, after);
+            part.digest ^= hash(edit.name, before) ^ hash(edit.name, after);
+        };
+        if fresh.is_empty() {
+            count(edit.before, edit.after);
+            continue;
+        }
+        let is_hidden = |dot| fresh.iter().any(|clear| clear.contains(dot));
+        let (before, after) = (
+            edit.before.without(is_hidden),
+            edit.after.without(is_hidden),
+        );
+        count(
+            before.as_ref().map_or(edit.before, CellRef::from),
+            after.as_ref().map_or(edit.after, CellRef::from),
+        );
     }
     for part in &summary.parts {
         let KindSummary { rows, digest, .. } = *part;
@@ -96,7 +99,7 @@ pub fn add_row_to_summary(
         && let Some(kind) = tag.kind()
     {
         let part = summary.kind_summary_mut(kind);
-        apply_row_change_to_summary(part, tag, name, &Cell::default(), cell);
+        apply_row_change_to_summary(part, tag, name, CellRef::Empty, cell.into());
         part.digest ^= hash(row, cell);
     }
 }
@@ -121,38 +124,67 @@ pub fn added_tombstone_union(before: &Cell, after: &Cell) -> Option<Clock> {
 /// Returns the key and cell of an element's index row, if it has one. The cell has the element's dots, so a tombstone that hides
 /// all versions also hides the index row. If only some are hidden, the index row must be rebuilt.
 pub fn index_row_of(head: &[u8], tag: RowTag, row: &[u8], cell: &Cell) -> Option<(Bytes, Cell)> {
-    let index = match tag.kind()? {
-        Kind::Hash => RowTag::HASH_ENDS,
-        Kind::Zset => RowTag::ZSET_INDEX,
-        Kind::Stream if tag == RowTag::STREAM_SIDE => RowTag::STREAM_PENDING,
-        _ => return None,
+    let (_, element) = RowKey::tag_and_element(row)?;
+    let mut name = Vec::new();
+    let index = put_index_element(tag, element, cell.into(), &mut name)?;
+    let row = RowKey::element(head, index, &name);
+    Some((row, index_cell_of(index, cell.into())))
+}
+
+/// Appends what follows the tag in the name of an element's index row, and returns that tag. Returns `None` if it has no such row.
+#[inline]
+pub fn put_index_element(
+    tag: RowTag,
+    element: &[u8],
+    cell: CellRef,
+    out: &mut Vec<u8>,
+) -> Option<RowTag> {
+    let visible = || VisibleRow::of(cell.decoded()?, 0);
+    let plain = match cell {
+        CellRef::Plain(plain) => Some(plain.value),
+        _ => None,
     };
-    let visible = VisibleRow::of(cell, 0)?;
-    let (_, name) = RowKey::tag_and_element(row).filter(|_| tag.role() != RowRole::Index)?;
-    let name = match index {
-        RowTag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
-        RowTag::STREAM_PENDING => {
-            pel_entry_to_index_name(name, visible.winning_sibling()?.1.data.inline_bytes())?
-        }
-        _ => [
-            &to_sort_key(visible.score()).to_be_bytes(),
-            name.get(HASH_BYTES..)?,
-        ]
-        .concat(),
+    if tag == Kind::Hash.tag() {
+        out.extend(visible()?.deadline().ms()?.to_be_bytes());
+        out.extend_from_slice(element);
+        Some(RowTag::HASH_ENDS)
+    } else if tag == Kind::Zset.tag() {
+        let score = (plain.map(from_stored_bytes)).or_else(|| Some(visible()?.score()))?;
+        let member = element.get(HASH_BYTES..)?;
+        out.extend(to_sort_key(score).to_be_bytes());
+        out.extend_from_slice(member);
+        Some(RowTag::ZSET_INDEX)
+    } else if tag == RowTag::STREAM_SIDE {
+        let winner = || Some(&visible()?.winning_sibling()?.1.data.inline_bytes()[..]);
+        out.extend(pel_entry_to_index_name(element, plain.or_else(winner)?)?);
+        Some(RowTag::STREAM_PENDING)
+    } else {
+        None
+    }
+}
+
+/// Returns the cell of the index row of an element that has one.
+#[inline]
+pub fn index_cell_of(index: RowTag, cell: CellRef) -> Cell {
+    // The index row of a long member repeats the value, which holds the member.
+    let is_long = |value: &[u8]| index == RowTag::ZSET_INDEX && value.len() > SCORE_BYTES;
+    let stand_in = |dot, stamp, long: Option<Bytes>| Version {
+        dot,
+        stamp,
+        payload: Payload::Value(Value::without_expiry(long.unwrap_or_default())),
     };
+    if let CellRef::Plain(plain) = cell {
+        let long = is_long(plain.value).then(|| Bytes::copy_from_slice(plain.value));
+        return Cell::of_version(stand_in(plain.dot, plain.stamp, long));
+    }
     let says =
         |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
-    let stands_for = cell.versions().iter().filter(says).map(|version| {
-        // The index row of a long member repeats the value, which holds the member.
+    let stands_for = cell.decoded_versions().iter().filter(says).map(|version| {
         let value = version.payload.value_data().map(StringData::inline_bytes);
-        let long = value.filter(|it| index == RowTag::ZSET_INDEX && it.len() > SCORE_BYTES);
-        Version {
-            dot: version.dot,
-            stamp: version.stamp,
-            payload: Payload::Value(Value::without_expiry(long.cloned().unwrap_or_default())),
-        }
+        let long = value.filter(|it| is_long(it)).cloned();
+        stand_in(version.dot, version.stamp, long)
     });
-    Some((RowKey::element(head, index, &name), stands_for.collect()))
+    stands_for.collect()
 }
 
 /// The first byte in the row name of a pending stream entry. The consumer group and the entry id follow.
@@ -212,10 +244,21 @@ struct RowContribution {
 }
 
 impl RowContribution {
-    fn from_cell(tag: RowTag, cell: &Cell) -> RowContribution {
-        if cell.is_empty() {
-            return RowContribution::default();
+    #[inline(always)]
+    fn of(tag: RowTag, cell: CellRef) -> RowContribution {
+        match cell {
+            CellRef::Plain(_) => RowContribution {
+                rows: 1,
+                count: (tag.role() == RowRole::Element).into(),
+                side: (tag.role() == RowRole::Side).into(),
+                ..RowContribution::default()
+            },
+            CellRef::Decoded(cell) if !cell.is_empty() => RowContribution::from_cell(tag, cell),
+            _ => RowContribution::default(),
         }
+    }
+
+    fn from_cell(tag: RowTag, cell: &Cell) -> RowContribution {
         // Evaluate at time 0, so that expired elements count until they are deleted.
         let visible = VisibleRow::of(cell, 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
@@ -232,12 +275,13 @@ impl RowContribution {
 }
 
 /// Updates a collection's summary, except its digest, for a change to one row.
+#[inline]
 pub(super) fn apply_row_change_to_summary(
     summary: &mut KindSummary,
     tag: RowTag,
     name: &[u8],
-    before: &Cell,
-    after: &Cell,
+    before: CellRef,
+    after: CellRef,
 ) {
     let moved = |count: u64, old: u64, new: u64| {
         check!(
@@ -246,8 +290,8 @@ pub(super) fn apply_row_change_to_summary(
         );
         (count + new).saturating_sub(old)
     };
-    let old = RowContribution::from_cell(tag, before);
-    let new = RowContribution::from_cell(tag, after);
+    let old = RowContribution::of(tag, before);
+    let new = RowContribution::of(tag, after);
     summary.rows = moved(summary.rows, old.rows, new.rows);
     summary.count = moved(summary.count, old.count, new.count);
     summary.side = moved(summary.side, old.side, new.side);
@@ -260,30 +304,18 @@ pub(super) fn apply_row_change_to_summary(
         new.end
             .map_or(summary.next_end, |end| end.min(summary.next_end))
     };
-    for version in after.versions() {
-        summary.record_write(version.dot, version.stamp.ms());
-    }
+    after
+        .writes()
+        .for_each(|(dot, stamp)| summary.record_write(dot, stamp.ms()));
     // A version that overwrote a counter lists each actor's increments that it replaced. Add those actors to the key summary, so
     // that deleting the collection keeps that list and the increments cannot reappear.
-    let sums = after.versions().iter().filter_map(cancelled_by_version);
+    let sums = after
+        .decoded_versions()
+        .iter()
+        .filter_map(cancelled_by_version);
     let seen = sums.flat_map(CancelledIncrements::iter);
     seen.for_each(|(share, counter, _)| summary.record_write(Dot::new(share.actor, *counter), 0));
     if summary.kind == Kind::List && !after.is_empty() {
         summary.widen_list_bounds(name);
     }
-}
-
-/// Returns `cell` without the versions that `range_tombstones` cover.
-pub(super) fn without_tombstoned<'a>(cell: &'a Cell, range_tombstones: &[&Clock]) -> Cow<'a, Cell> {
-    let goes = |dot: Dot| range_tombstones.iter().any(|clear| clear.contains(dot));
-    if !cell.dots().any(goes) {
-        return Cow::Borrowed(cell);
-    }
-    let mut left = cell.clone();
-    left.retain(|version| !goes(version.dot));
-    Cow::Owned(left)
-}
-
-fn digest_of(hash: impl Fn(&[u8], &Cell) -> u128, row: &[u8], cell: &Cell) -> u128 {
-    if cell.is_empty() { 0 } else { hash(row, cell) }
 }

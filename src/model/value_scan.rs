@@ -8,13 +8,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::key_reader::{CollectionInfo, Element, ElementRange, KeyReader, PAGE_ROWS};
-use super::order::{Insertion, first_insertion};
+use super::order::{Insertion, first_insertion, insertion_of_plain};
 use super::view::Fault;
 use super::{RowKey, VisibleRow, long_member};
 use redynamo_base::codec::Reader;
 use redynamo_base::kind::RowTag;
 use redynamo_base::scratch;
-use redynamo_causality::Cell;
+use redynamo_causality::{Cell, PlainCell};
 
 /// What clients see of an element.
 #[derive(Debug, Clone, Copy)]
@@ -144,13 +144,12 @@ fn visit_stored(
     if long_member::may_be_abbreviated(tag, name) {
         return None;
     }
-    if let Some((dot, stamp, value)) = Cell::split_single_value(stored) {
-        let (shared, inserted) = (None, Some((dot, stamp)));
+    if let Some(plain) = PlainCell::read(stored) {
         return Some(each(ElementValue {
             name,
-            value,
-            shared,
-            inserted,
+            value: plain.value,
+            shared: None,
+            inserted: insertion_of_plain(&plain),
         }));
     }
     let cell = Cell::read_stored(&mut Reader::new(scratch::copy(stored))).ok()?;

@@ -16,6 +16,7 @@ use super::text::{ReadText, SizeThresholds};
 use super::visible::VisibleRow;
 use redynamo_base::id::{Db, Region};
 use redynamo_base::kind::Kind;
+use redynamo_base::kind::RowTag;
 use redynamo_base::memory::{Budget, NO_MEMORY, NoHeadroom};
 use redynamo_base::store_error::StoreError;
 use redynamo_base::type_settings::TypeSettings;
@@ -129,10 +130,17 @@ pub trait RowSource {
     /// Reads a row by its encoded key. Like all reads in this trait, it excludes versions hidden by a range tombstone.
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
-    /// Like [`Self::read_row`], for a key whose head row, as this source gave it, has no elements. Unless that was a guess, the
-    /// source need only count the work.
-    fn read_row_of_key_without_elements(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.read_row(row)
+    /// Like [`Self::read_row`], for an element of the key with this head row. Instead of returning a plain or empty cell, the source
+    /// may append its stored form to `stored`. If the head row, as this source gave it, has no elements and was no guess, the source
+    /// need only count the work.
+    fn read_element(
+        &mut self,
+        (head, _has_elements): (&Bytes, bool),
+        (tag, element): (RowTag, &[u8]),
+        _stored: &mut Vec<u8>,
+    ) -> Result<Option<Arc<Cell>>, Fault> {
+        self.read_row(&RowKey::element(head, tag, element))
+            .map(Some)
     }
 
     /// Like [`Self::read_row`], for a head row that the caller does not keep.

@@ -6,6 +6,8 @@
 //! To avoid quadratic time, a dot is searched for only in its own row: one change may have a million rows.
 
 mod dot_changes;
+mod drafts;
+mod key_updates;
 mod recount;
 mod seen;
 mod several;
@@ -21,9 +23,11 @@ use smallvec::SmallVec;
 use self::dot_changes::{
     apply_row_change, assert_dots_match_rows, head_rows_first, record_deletions,
 };
+pub(super) use self::key_updates::KeyUpdate;
+use self::key_updates::{KeyUpdates, RowGatherer};
 pub(super) use self::several::RegionDraft;
 use self::storing::encode_cell_for_storage;
-use self::summaries::{EditLists, ElementEdits};
+use self::summaries::{EditLists, EncodedElements};
 use super::batch_feed::EncodedChange;
 use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::HeadRowToCache;
@@ -32,9 +36,9 @@ use super::checkpoint::{self, CheckpointState};
 use super::data_size::DataSize;
 use super::doubt::version_has_unissued_dot;
 use super::hints::NewHint;
-use super::long_work::ROW_BYTES;
-use super::pages::{PageChanges, may_be_paged};
-use super::region::{RegionState, merkle_hash_change, merkle_leaf_of};
+use super::pages::PageChanges;
+use super::region::{RegionState, merkle_leaf_of};
+use super::row_hashes::merkle_hash_change;
 use super::stamps::HybridTimestampSource;
 use super::{Applied, Replica};
 use crate::cache::row_cache::RowCache;
@@ -46,47 +50,19 @@ use crate::{
     WriteAcceptance,
 };
 use redynamo_base::id::Region;
-use redynamo_base::invariant::{self, check, enforce};
-use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_base::invariant::{self, check};
+use redynamo_base::kind::Kind;
 use redynamo_base::metrics;
-use redynamo_causality::{Cell, Clock, Dot, KnownDots, RowChange, Version};
-use redynamo_model::draft::ChangedRow;
+use redynamo_causality::{Cell, CellRef, Clock, Dot, KnownDots, RowChange, Version};
 use redynamo_model::intent::KeyId;
-use redynamo_model::summarize::added_tombstone_union;
-use redynamo_model::{Delta, Fault, RowKey, RowSource};
+use redynamo_model::{Delta, Fault, RowSource};
 use redynamo_ring::partition::Partitions;
-use redynamo_ring::slot::Token;
 use redynamo_storage::edits::split_element_row;
 use redynamo_storage::{Change, CommitTicket, Committer, EditList, Space};
 
-/// A row's state before and after the change being applied.
-pub(super) struct RowUpdate {
-    pub(crate) row: Bytes,
-    token: Token,
-    pub(crate) tag: RowTag,
-    pub(crate) before: Arc<Cell>,
-    pub(crate) after: Arc<Cell>,
-    /// For a head row: whether none of the key's previous element rows stays visible.
-    starts_empty: bool,
-}
-
-impl RowUpdate {
-    /// Returns false for purges and repairs of pages, which rewrite a row with the same versions.
-    pub(crate) fn changes_versions(&self) -> bool {
-        !self.before.dots().eq(self.after.dots())
-    }
-
-    /// Returns whether this is the head row of a key without collections, so that no other row changes with it.
-    fn is_head_without_collections(&self) -> bool {
-        self.tag == RowTag::HEAD
-            && self.before.summary().is_none()
-            && self.after.summary().is_none()
-    }
-}
-
 /// The changed rows of one region, encoded for storage.
 struct EncodedRows {
-    heads: RowUpdates,
+    heads: KeyUpdates,
     /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
     marks: SmallVec<(u128, u128, Option<Bytes>), 1>,
     lists: EditLists,
@@ -106,16 +82,16 @@ impl EncodedRows {
     fn take_store_changes_and_count(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let (count, keeps_keys) = (self.heads.len() + self.edited_rows, !self.lists.is_empty());
         let edit = |(at, list): &(usize, EditList)| {
-            Change::edit_elements(self.heads[*at].row.clone(), list.clone())
+            Change::edit_elements(self.heads[*at].head.clone(), list.clone())
         };
         let lists: SmallVec<Change, 1> = self.lists.iter().map(edit).collect();
         let heads = self.heads.iter_mut().zip(&self.marks);
-        let heads = heads.map(move |(head, mark)| Change {
+        let heads = heads.map(move |(key, mark)| Change {
             space: Space::Data,
             key: if keeps_keys {
-                head.row.clone()
+                key.head.clone()
             } else {
-                std::mem::take(&mut head.row)
+                std::mem::take(&mut key.head)
             },
             value: mark.2.clone(),
             is_edit_list: false,
@@ -173,123 +149,6 @@ impl RowWriter<'_> {
         self.watches
     }
 
-    /// Commits a draft's changes. If the delta will be replicated, `replicate_as_conditional` is `Some`, and says whether the write depended on
-    /// data that it read. With `None`, the returned delta has no rows.
-    pub(super) fn commit_draft(
-        &self,
-        state: &mut RegionState,
-        region: Region,
-        changed: SmallVec<ChangedRow, 1>,
-        last_dot_counter: u64,
-        replicate_as_conditional: Option<bool>,
-    ) -> Result<(Delta, CommitTicket), Fault> {
-        let (delta, updates, gained) = self.draft_to_delta_and_updates(
-            state,
-            region,
-            changed,
-            last_dot_counter,
-            replicate_as_conditional,
-        )?;
-        let ticket = self.apply_updates(state, region, updates, gained, None)?;
-        state.counter = last_dot_counter;
-        if let Some(Dot { actor, counter }) = delta.first {
-            state.applied.add_interval(actor, counter, last_dot_counter);
-        }
-        Ok((delta, ticket))
-    }
-
-    /// Converts a draft's changes into a delta, the row updates to apply, and the dots to add to the region's clock.
-    #[inline(always)]
-    fn draft_to_delta_and_updates(
-        &self,
-        state: &RegionState,
-        region: Region,
-        changed: SmallVec<ChangedRow, 1>,
-        last_dot_counter: u64,
-        replicate_as_conditional: Option<bool>,
-    ) -> Result<(Delta, RowUpdates, GainedDots), Fault> {
-        // The dot counter must never go back, or a dot would be issued twice. See rule 6 (amnesia).
-        let last = state.own_actor_dot(state.counter);
-        enforce!(
-            last_dot_counter >= last.counter,
-            "the write counter of {region} decreased from {last} to {last_dot_counter}"
-        );
-        enforce!(
-            last_dot_counter == last.counter
-                || state.clock.highest_counter(last.actor) <= last.counter,
-            "{region} issues version numbers after {last}, but has already seen later ones"
-        );
-        check!(
-            last_dot_counter == last.counter || last_dot_counter <= self.identity.dot_lease_limit(),
-            "{region} issued version number {last_dot_counter}, beyond its reserved range"
-        );
-        let issued = state.counter + 1..last_dot_counter + 1;
-        let mut gained: GainedDots = issued
-            .map(|counter| Dot::new(last.actor, counter))
-            .collect();
-        let mut delta = Delta::new(region);
-        let mut updates = RowUpdates::with_capacity(changed.len());
-        let first = state.own_actor_dot(state.counter + 1);
-        let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
-        delta.first = (last_dot_counter > state.counter).then_some(first);
-        let is_unseen = |dot: &&Dot| !state.clock.contains(**dot);
-        for mut changed in changed {
-            if changed.has_site_versions {
-                // A dot belongs to one row, so none of these is in `gained` yet.
-                let dots = changed.after.dots().chain(changed.superseded.drain(..));
-                gained.extend(dots.filter(|dot| !passed(dot) && is_unseen(&dot)));
-            }
-            // Collect the superseded dots that the clock lacks, so that these versions are ignored if they arrive later. They
-            // come from a client's context, which may have been read on another replica.
-            for dot in &changed.superseded {
-                if !passed(dot) && is_unseen(&dot) && !gained.contains(dot) {
-                    gained.push(*dot);
-                }
-            }
-            if self.watches.any_active() {
-                let unseen = changed.superseded.iter().filter(is_unseen);
-                let cells = (&*changed.before, &*changed.after);
-                self.watches
-                    .invalidate_if_unseen_writes(&changed.row, cells, unseen, |_| {
-                        replicate_as_conditional.is_some()
-                    });
-            }
-            if let Some(conditional) = replicate_as_conditional {
-                self.prepare_large_values_for_peers(state, &mut changed)?;
-                delta.rows.push((changed.row.clone(), changed.change()));
-                let kept = changed.surviving_dots().filter(|_| conditional);
-                delta.kept.extend(kept);
-            }
-            updates.push(self.validated_row_update(
-                region,
-                changed.row,
-                changed.before,
-                changed.after,
-            )?);
-        }
-        Ok((delta, updates, gained))
-    }
-
-    /// Converts the large values that a draft wrote into the form in which they are sent to peers.
-    fn prepare_large_values_for_peers(
-        &self,
-        state: &RegionState,
-        changed: &mut ChangedRow,
-    ) -> Result<(), Fault> {
-        if !self.pages.needs_paging(&changed.after) || !may_be_paged(&changed.row) {
-            return Ok(());
-        }
-        let texts = Arc::make_mut(&mut changed.after).dots_and_value_data_mut();
-        for (_, text) in texts.filter(|(dot, _)| changed.made.contains(dot)) {
-            text.replace_data_pieces(&mut |piece| {
-                let rows = piece.len() / ROW_BYTES;
-                state.effort.add_processed_rows(rows, self.long_work)?;
-                self.pages.convert_piece_for_sending(piece)
-            })?;
-        }
-        Ok(())
-    }
-
     /// Fails if the delta contains a patch that must be applied but whose base version is missing here. Runs before any state
     /// changes.
     fn check_patch_bases_exist(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
@@ -328,7 +187,7 @@ impl RowWriter<'_> {
         if let Some(clear) = &delta.clear {
             self.apply_peer_tombstone(state, delta.region, clear)?;
         }
-        let mut updates = RowUpdates::with_capacity(delta.rows.len());
+        let mut rows = RowGatherer::new(self, delta.region);
         let mut gained = GainedDots::with_capacity(delta.rows.len());
         gained.extend(
             delta
@@ -341,45 +200,40 @@ impl RowWriter<'_> {
             .is_some_and(|it| Some(it.actor) == state.actor && it.counter > state.forgot);
         let (mut hides, mut hidden_in) = (None, None);
         for (row, change) in head_rows_first(&delta.rows) {
-            let before = self.reader.locked_region_rows(state).read_row(row)?;
+            let (key, element) = rows.load(state, row)?;
             // The elements of a key follow each other, and the same tombstones hide them.
-            let key = split_element_row(row).map(|(key, _)| key);
-            if key.is_none() || key != hidden_in {
-                (hides, hidden_in) = (
-                    self.tombstoned_dots_after_updates(state, row, &updates)?,
-                    key,
-                );
+            let prefix = split_element_row(row).map(|(key, _)| key);
+            if prefix.is_some() && prefix != hidden_in {
+                (hides, hidden_in) = (key.tombstoned_dots(state), prefix);
             }
-            let known = gained.len();
-            let after =
-                apply_row_change(&before, state, hides.as_ref(), &mut gained, (row, change));
-            let stands = after.as_ref().unwrap_or(&before);
+            let hides = element.map_or(state.clear.as_ref(), |_| hides.as_ref());
+            let (before, known) = (key.cell(element), gained.len());
+            let after = apply_row_change(before, state, hides, &mut gained, (row, change));
+            let stands = after.as_ref().map_or(before, CellRef::from);
             if self.watches.any_active() {
                 let (unseen, is_own) = (gained[known..].iter(), |dot| delta.has_issued_dot(dot));
                 self.watches
-                    .invalidate_if_unseen_writes(row, (&before, stands), unseen, is_own);
-            }
-            if let Some(now) = check_conflicts_at_ms {
-                conflict |= delta.has_concurrent_version(change, stands, now);
+                    .invalidate_if_unseen_writes(row, (before, stands), unseen, is_own);
             }
             let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.has_issued_dot(*dot);
             let is_new = |dot: Dot| change.new.iter().any(|version| version.dot == dot);
-            if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
-                missed_updates.push(row.clone());
+            if !stands.dots().all(is_new) {
+                if let Some(now) = check_conflicts_at_ms {
+                    conflict |= delta.has_concurrent_version(change, &stands.to_cell(), now);
+                }
+                if change.superseded.iter().any(is_unknown) {
+                    missed_updates.push(row.clone());
+                }
             }
             state.notify_syncs_of_new_versions(row, change, None);
             if let Some(after) = after {
                 if !is_own_step {
-                    self.count_remote_write(row, &before, &after);
+                    self.count_remote_write(row, before, &after);
                 }
-                updates.push(self.validated_row_update(
-                    delta.region,
-                    row.clone(),
-                    before,
-                    Arc::new(after),
-                )?);
+                key.set(element, after);
             }
         }
+        let updates = rows.finish();
         // If the increment read a version that this replica lacks, its counter rows must be fetched, or a later `INCR` here could
         // return the same number again. A stand-in skips this check, since it lacks most data and does not serve exact values.
         if hint.is_none() {
@@ -420,7 +274,9 @@ impl RowWriter<'_> {
         peer_cell: &Cell,
         peer: KnownDots<'_>,
     ) -> Result<Option<CommitTicket>, Fault> {
-        let before = self.reader.locked_region_rows(state).read_row(row)?;
+        let mut rows = RowGatherer::new(self, region);
+        let (key, element) = rows.load(state, row)?;
+        let before = key.cell(element);
         state.syncs_in_flight.mark_row_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
@@ -433,13 +289,13 @@ impl RowWriter<'_> {
             .filter(|it| !before.contains_dot(it.dot));
         change.new.extend(new.cloned());
         let mut gained = GainedDots::default();
-        let hides = self.reader.tombstoned_dots(state, row)?;
-        let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, (row, &change));
+        let hides = element.map_or(state.clear.clone(), |_| key.tombstoned_dots(state));
+        let after = apply_row_change(before, state, hides.as_ref(), &mut gained, (row, &change));
         if after.is_none() && gained.is_empty() {
             return Ok(None);
         }
         if self.watches.any_active() {
-            let cells = (&*before, after.as_ref().unwrap_or(&before));
+            let cells = (before, after.as_ref().map_or(before, CellRef::from));
             self.watches
                 .invalidate_if_unseen_writes(row, cells, gained.iter(), |_| false);
         }
@@ -447,21 +303,16 @@ impl RowWriter<'_> {
         state
             .syncs_in_flight
             .record_deleted_by_pull(&change.superseded, peer.clock);
-        let mut updates = RowUpdates::new();
         if let Some(after) = after {
-            self.count_remote_write(row, &before, &after);
-            updates.push(self.validated_row_update(
-                region,
-                row.clone(),
-                before,
-                Arc::new(after),
-            )?);
+            self.count_remote_write(row, before, &after);
+            key.set(element, after);
         }
-        self.apply_updates(state, region, updates, gained, None)
+        self.apply_updates(state, region, rows.finish(), gained, None)
             .map(Some)
     }
 
-    fn count_remote_write(&self, row: &Bytes, before: &Cell, after: &Cell) {
+    #[inline]
+    fn count_remote_write(&self, row: &Bytes, before: CellRef, after: &Cell) {
         if after.dots().any(|dot| !before.contains_dot(dot)) {
             self.arrivals.record(row);
         }
@@ -479,17 +330,19 @@ impl RowWriter<'_> {
         let is_unissued = |version| version_has_unissued_dot(&state, version);
         self.identity
             .fail_and_suspend_on_unissued_dot(&state, || versions.clone().any(is_unissued))?;
-        let before = self.reader.locked_region_rows(&state).read_row(row)?;
-        let mut after = Cell::clone(&before);
+        let mut rows = RowGatherer::new(self, region);
+        let (key, element) = rows.load(&state, row)?;
+        let before = key.cell(element);
+        let mut after = before.to_cell();
         let mut gained = GainedDots::default();
         for version in versions.filter(|version| !before.contains_dot(version.dot)) {
             after.insert(version.clone());
             gained.push(version.dot);
         }
         gained.retain(|dot| !state.clock.contains(*dot));
-        self.count_remote_write(row, &before, &after);
-        let update = self.validated_row_update(region, row.clone(), before, Arc::new(after))?;
-        self.apply_updates(&mut state, region, [update].into(), gained, None)
+        self.count_remote_write(row, before, &after);
+        key.set(element, after);
+        self.apply_updates(&mut state, region, rows.finish(), gained, None)
             .map(drop)
     }
 
@@ -556,64 +409,12 @@ impl RowWriter<'_> {
         Ok(())
     }
 
-    fn validated_row_update(
-        &self,
-        region: Region,
-        row: Bytes,
-        before: Arc<Cell>,
-        after: Arc<Cell>,
-    ) -> Result<RowUpdate, Fault> {
-        // Reject a row key from another region: the row would corrupt this region's key counts and Merkle tree.
-        let token = RowKey::token_of(&row).filter(|token| {
-            self.partitions.of_token(*token) == region.partition
-                && row.first() == Some(&region.db.0)
-        });
-        let tag = RowKey::tag_and_element(&row)
-            .map(|(tag, _)| tag)
-            .filter(|tag| tag.role() != RowRole::Index);
-        let (Some(token), Some(tag)) = (token, tag) else {
-            return Err(Fault::Store(
-                "a row key belongs to another region, or to a row that is not replicated".into(),
-            ));
-        };
-        Ok(RowUpdate {
-            row,
-            token,
-            tag,
-            before,
-            after,
-            starts_empty: false,
-        })
-    }
-
-    /// Returns the dots that range tombstones hide in a row, including the tombstones in the current batch.
-    fn tombstoned_dots_after_updates(
-        &self,
-        state: &RegionState,
-        row: &Bytes,
-        updates: &[RowUpdate],
-    ) -> Result<Option<Clock>, Fault> {
-        let mut hides = self.reader.tombstoned_dots(state, row)?;
-        if updates.is_empty() || RowKey::is_head(row) {
-            return Ok(hides);
-        }
-        let head = RowKey::head_of(row);
-        // The updates are ordered with head rows first, so stop at the first other row.
-        let heads = updates.iter().take_while(|it| it.tag == RowTag::HEAD);
-        for update in heads.filter(|it| Some(&it.row) == head.as_ref()) {
-            if let Some(clear) = added_tombstone_union(&update.before, &update.after) {
-                hides.get_or_insert_default().join(&clear);
-            }
-        }
-        Ok(hides)
-    }
-
     /// Applies row updates: encodes them, submits them to storage, then updates the in-memory state.
     fn apply_updates(
         &self,
         state: &mut RegionState,
         region: Region,
-        updates: RowUpdates,
+        updates: KeyUpdates,
         gained: GainedDots,
         hint: Option<NewHint>,
     ) -> Result<CommitTicket, Fault> {
@@ -631,7 +432,7 @@ impl RowWriter<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        updates: RowUpdates,
+        updates: KeyUpdates,
         gained: &[Dot],
         pages: &mut PageChanges,
     ) -> Result<EncodedRows, Fault> {
@@ -643,8 +444,8 @@ impl RowWriter<'_> {
             record_deletions(&mut state.syncs_in_flight, &updates, gained);
         }
         let mut for_feeds = state.feeds.encode(&updates);
-        let mut edits = ElementEdits::default();
-        let mut heads = if updates.iter().all(RowUpdate::is_head_without_collections) {
+        let mut edits = EncodedElements::default();
+        let mut heads = if updates.iter().all(KeyUpdate::has_no_collections) {
             // The key of a string may still have elements that the region's range tombstone hides.
             let keys = state.clear.as_ref().map_or(0, |_| updates.len());
             edits
@@ -654,7 +455,7 @@ impl RowWriter<'_> {
         } else {
             self.edit_keys(state, updates, pages, &mut edits)?
         };
-        let ElementEdits {
+        let EncodedElements {
             lists,
             edited_rows,
             moved,
@@ -667,25 +468,31 @@ impl RowWriter<'_> {
         self.change_log
             .before_heads_change(region, heads.iter().zip(latest_stamps))?;
         let mut marks = SmallVec::<_, 1>::with_capacity(heads.len());
-        for head in &mut heads {
+        for KeyUpdate {
+            head,
+            token,
+            before,
+            after,
+            ..
+        } in &mut heads
+        {
             if self.watches.any_active() {
-                let key = KeyId(region.db, head.token);
+                let key = KeyId(region.db, *token);
                 self.watches
-                    .invalidate_if_changed(key, (&head.before, &head.after), gained);
+                    .invalidate_if_changed(key, (before, after), gained);
             }
-            let shown = state.clear.is_none().then_some(&*head.before);
-            self.store_large_values(state, pages, (&head.row, shown), &mut head.after)?;
-            growth.account_for_head_change(&head.row, &head.before, &head.after);
-            let difference =
-                merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
-            let hash = self.row_cache.hash(&head.row);
-            marks.push((hash, difference, encode_cell_for_storage(&head.after)));
+            let shown = state.clear.is_none().then_some(&**before);
+            self.store_large_values(state, pages, (head, shown), after)?;
+            growth.account_for_head_change(head, before, after);
+            let difference = merkle_hash_change(self.hash_seed, head, before, after);
+            let hash = self.row_cache.hash(head);
+            marks.push((hash, difference, encode_cell_for_storage(after)));
         }
-        for RowUpdate { row, after, .. } in &heads {
+        for KeyUpdate { head, after, .. } in &heads {
             // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
             // empty and this key needs no cleanup.
             if after.needs_collection_cleanup() || !state.ended.is_empty() {
-                state.update_tombstone_cleanup_list(row, after);
+                state.update_tombstone_cleanup_list(head, after);
             }
         }
         let mut notes = Vec::with_capacity(64);
@@ -743,7 +550,7 @@ impl RowWriter<'_> {
             };
             self.row_cache.put_head(new, ticket);
             while let Some((_, list)) = lists.next_if(|(key, _)| *key == at) {
-                self.cache_edits(state, (&head.row, hash), list, ticket);
+                self.cache_edits(state, (&head.head, hash), list, ticket);
             }
         }
         if !encoded_rows.moved.is_empty() {
@@ -778,19 +585,17 @@ impl RowWriter<'_> {
         region: Region,
         rows: impl IntoIterator<Item = (Bytes, Arc<Cell>, Arc<Cell>)>,
     ) -> Result<(), Fault> {
-        let update = |(row, before, after)| self.validated_row_update(region, row, before, after);
-        let updates = rows
-            .into_iter()
-            .map(update)
-            .collect::<Result<RowUpdates, _>>()?;
+        let mut gathered = RowGatherer::new(self, region);
+        for (row, before, after) in rows {
+            gathered.add(state, &row, (before, Arc::unwrap_or_clone(after)))?;
+        }
+        let updates = gathered.finish();
         if !updates.is_empty() {
             self.apply_updates(state, region, updates, GainedDots::new(), None)?;
         }
         Ok(())
     }
 }
-
-type RowUpdates = SmallVec<RowUpdate, 1>;
 
 /// The dots that a change adds to the region's clock.
 type GainedDots = SmallVec<Dot, 2>;

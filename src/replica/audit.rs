@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::cache::row_cache::copy_and_decode_cell;
-use super::region::{AuditStatus, KeyCounts, RegionState, row_hash};
+use super::region::{AuditStatus, KeyCounts, RegionState};
+use super::row_hashes::row_hash;
 use crate::read::row_bounds;
 use redynamo_base::id::Region;
 use redynamo_base::invariant::check;

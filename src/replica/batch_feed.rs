@@ -13,20 +13,20 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 
 pub use self::former_rows::{DirtyKeys, DirtyKeysError};
-use super::apply::RowUpdate;
+use super::apply::KeyUpdate;
 use super::read::row_bounds;
 use super::region::RegionState;
 use super::{CopiedRows, Replica};
-use redynamo_base::codec::{Reader, put_bytes, split_varint};
+use redynamo_base::codec::{Reader, put_varint, split_varint};
 use redynamo_base::id::Region;
 use redynamo_base::kind::RowTag;
 use redynamo_base::sort::IndirectSort;
 use redynamo_base::wire::wire;
-use redynamo_causality::{Cell, Clock, StringData};
-use redynamo_model::Fault;
+use redynamo_causality::{CellRef, Clock, StringData};
 use redynamo_model::removals::Removals;
 use redynamo_model::row::next_row_key;
 use redynamo_model::summarize::added_tombstones;
+use redynamo_model::{ElementEdit, Fault};
 
 /// A longer value is read from the store at the cut, so that it is neither copied under the lock nor kept once for each change.
 const MAX_LOGGED_VALUE_BYTES: usize = 16 << 10;
@@ -135,7 +135,7 @@ pub(crate) struct RegionFeeds(Vec<(FeedForm, Weak<Mutex<RegionLog>>)>);
 
 impl EncodedChange {
     /// Adds the head rows, which are complete only after the elements are edited.
-    pub(crate) fn add_heads(&mut self, heads: &[RowUpdate]) {
+    pub(crate) fn add_heads(&mut self, heads: &[KeyUpdate]) {
         if let Some(entries) = &mut self.former_rows {
             entries.add_former_heads(heads);
         }
@@ -143,40 +143,53 @@ impl EncodedChange {
 }
 
 impl FeedEntries {
-    fn of_new_rows(updates: &[RowUpdate]) -> FeedEntries {
+    fn of_new_rows(updates: &[KeyUpdate]) -> FeedEntries {
         let mut entries = FeedEntries::default();
         entries.bytes.reserve(256);
-        for update in updates.iter().filter(|it| it.changes_versions()) {
-            let (row, after) = (&update.row, &*update.after);
-            if update.tag == RowTag::HEAD {
-                for tombstone in added_tombstones(&update.before, after) {
-                    entries.push(TOMBSTONE, row, |out| tombstone.put(out));
+        for key in updates {
+            if key.changes_head_versions() {
+                for tombstone in added_tombstones(&key.before, &key.after) {
+                    entries.push(TOMBSTONE, &key.head, |out| tombstone.put(out));
                 }
+                entries.push_new_row((&key.head, &[RowTag::HEAD.byte()]), (&key.after).into());
             }
-            if is_large(after) {
-                let bytes: usize = after.value_data().map(StringData::len).sum();
-                entries.push(LARGE_ROW, row, |out| out.put_u64(bytes as u64));
-                entries.has_large_rows = true;
-            } else {
-                entries.push(ROW, row, |out| after.put(out));
+            for edit in key.edits().filter(ElementEdit::changes_versions) {
+                entries.push_new_row((&key.head, edit.name), edit.after);
             }
         }
         entries
     }
 
+    fn push_new_row(&mut self, row: (&[u8], &[u8]), cell: CellRef) {
+        if cell.has_value_above(MAX_LOGGED_VALUE_BYTES) {
+            let bytes: usize = cell.to_cell().value_data().map(StringData::len).sum();
+            self.push_named(LARGE_ROW, row, |out| out.put_u64(bytes as u64));
+            self.has_large_rows = true;
+        } else {
+            self.push_named(ROW, row, |out| cell.put(out));
+        }
+    }
+
     fn push(&mut self, kind: u8, row: &[u8], put_rest: impl FnOnce(&mut Vec<u8>)) {
+        self.push_named(kind, (row, &row[row.len().saturating_sub(1)..]), put_rest);
+    }
+
+    /// Adds an entry for the row that has `name` under the key with this head row.
+    fn push_named(
+        &mut self,
+        kind: u8,
+        (head, name): (&[u8], &[u8]),
+        put_rest: impl FnOnce(&mut Vec<u8>),
+    ) {
         self.bytes.extend_from_slice(&[kind, 0, 0, 0, 0]);
-        let start = self.bytes.len();
-        put_bytes(&mut self.bytes, row);
+        let (start, key) = (self.bytes.len(), &head[..head.len().saturating_sub(1)]);
+        put_varint(&mut self.bytes, (key.len() + name.len()) as u64);
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(name);
         put_rest(&mut self.bytes);
         let len = (self.bytes.len() - start) as u32;
         self.bytes[start - 4..start].copy_from_slice(&len.to_le_bytes());
     }
-}
-
-fn is_large(cell: &Cell) -> bool {
-    cell.value_data()
-        .any(|text| text.as_large().is_some() || text.len() > MAX_LOGGED_VALUE_BYTES)
 }
 
 struct Entry<'a> {
@@ -246,9 +259,9 @@ impl LoggedRows {
 impl RegionFeeds {
     /// Encodes updates while they still have all their rows.
     #[inline]
-    pub(crate) fn encode(&self, updates: &[RowUpdate]) -> Option<Box<EncodedChange>> {
+    pub(crate) fn encode(&self, updates: &[KeyUpdate]) -> Option<Box<EncodedChange>> {
         let encode =
-            |form, of: fn(&[RowUpdate]) -> FeedEntries| self.has(form).then(|| of(updates));
+            |form, of: fn(&[KeyUpdate]) -> FeedEntries| self.has(form).then(|| of(updates));
         (!self.0.is_empty()).then(|| {
             Box::new(EncodedChange {
                 new_rows: encode(FeedForm::NewRows, FeedEntries::of_new_rows),

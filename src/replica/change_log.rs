@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::apply::RowUpdate;
+use super::apply::KeyUpdate;
 use super::{AcceptedWrites, Replica, WriteAcceptance};
 use redynamo_base::id::{Db, Partition, Region};
 use redynamo_base::kind::Kind;
@@ -154,7 +154,7 @@ impl ChangeLog {
     pub(super) fn before_heads_change<'a>(
         &self,
         region: Region,
-        heads_and_stamps: impl Iterator<Item = (&'a RowUpdate, u64)>,
+        heads_and_stamps: impl Iterator<Item = (&'a KeyUpdate, u64)>,
     ) -> Result<(), Fault> {
         if self.is_active() && region.db == INDEXED_DB {
             self.append_keys(heads_and_stamps)
@@ -166,7 +166,7 @@ impl ChangeLog {
     #[cold]
     fn append_keys<'a>(
         &self,
-        heads: impl Iterator<Item = (&'a RowUpdate, u64)>,
+        heads: impl Iterator<Item = (&'a KeyUpdate, u64)>,
     ) -> Result<(), Fault> {
         let is_document = |head: &Cell| {
             head.summary().is_some_and(|it| {
@@ -176,9 +176,9 @@ impl ChangeLog {
             })
         };
         let changed = heads.filter(|(it, _)| is_document(&it.before) || is_document(&it.after));
-        for (RowUpdate { row, .. }, stamp) in changed {
+        for (KeyUpdate { head, .. }, stamp) in changed {
             let mut state = self.state.lock();
-            if let Ok(RowKey { key, .. }) = RowKey::decode(row.clone())
+            if let Ok(RowKey { key, .. }) = RowKey::decode(head.clone())
                 && state.prefixes.iter().any(|it| key.starts_with(it))
             {
                 self.append(&mut state, LoggedChange::Key { key, stamp })?;

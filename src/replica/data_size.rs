@@ -5,7 +5,7 @@
 
 use crate::cache::row_cache::decode_into_scratch;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
-use redynamo_causality::{Cell, Payload};
+use redynamo_causality::{Cell, CellRef, Payload};
 use redynamo_model::{Fault, RowKey};
 
 /// The approximate overhead of a version: its dot, timestamp and length fields.
@@ -58,13 +58,26 @@ impl DataSize {
         self.visible_elements += new - old;
     }
 
-    /// Accounts for a change in an element row's stored versions.
-    pub(crate) fn account_for_element_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
-        let copies = RowKey::tag_and_element(row).map_or(0, |(tag, _)| counted_copies(tag));
+    /// Accounts for a change in an element row's stored versions, given its tag and the length of its row key.
+    #[inline]
+    pub(crate) fn account_for_element_change(
+        &mut self,
+        (tag, key_len): (RowTag, usize),
+        before: CellRef,
+        after: CellRef,
+    ) {
+        let copies = counted_copies(tag);
         self.element_bytes +=
-            copies * (row_bytes(row.len(), after, 0) - row_bytes(row.len(), before, 0));
+            copies * (element_bytes(key_len, after) - element_bytes(key_len, before));
         self.stored_elements +=
             copies.min(1) * (i64::from(before.is_empty()) - i64::from(after.is_empty()));
+    }
+
+    /// Accounts for a stored element row that has not been counted.
+    pub(crate) fn account_for_element(&mut self, row: &[u8], cell: &Cell) {
+        if let Some((tag, _)) = RowKey::tag_and_element(row) {
+            self.account_for_element_change((tag, row.len()), CellRef::Empty, cell.into());
+        }
     }
 
     /// Accounts for the removal of an encoded row, whose `name` follows a key of `key_len` bytes.
@@ -78,8 +91,8 @@ impl DataSize {
             .first()
             .and_then(|it| RowTag::of(*it))
             .map_or(0, counted_copies);
-        let bytes = match Cell::split_single_value(stored) {
-            Some((.., value)) => (key_len + name.len() + VERSION_BYTES + value.len()) as i64,
+        let bytes = match CellRef::read(stored) {
+            Some(cell) => element_bytes(key_len + name.len(), cell),
             None => row_bytes(key_len + name.len(), &decode_into_scratch(stored)?, 0),
         };
         self.element_bytes -= copies * bytes;
@@ -132,6 +145,15 @@ fn element_count(head: &Cell) -> i64 {
     head.summary().map_or(0, |summary| {
         summary.parts.iter().map(|part| part.rows as i64).sum()
     })
+}
+
+#[inline]
+fn element_bytes(key_len: usize, cell: CellRef) -> i64 {
+    match cell {
+        CellRef::Empty => 0,
+        CellRef::Plain(plain) => (key_len + VERSION_BYTES + plain.value.len()) as i64,
+        CellRef::Decoded(cell) => row_bytes(key_len, cell, 0),
+    }
 }
 
 /// Returns a row's size. Tombstones do not count, because eviction cannot remove them.

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwapOption;
-use smallvec::SmallVec;
 
 use super::region::RegionState;
-use redynamo_model::draft::ChangedRow;
-use redynamo_model::{Fault, VisibleRow};
+use redynamo_model::rank::holds_element;
+use redynamo_model::{ChangedKey, Fault};
 use redynamo_storage::{Change, CommitTicket, Committer};
 
 /// Which changes a replica accepts, depending on its free disk space.
@@ -119,12 +118,8 @@ impl WriteAcceptance {
     }
 
     /// Fails if disk space is low and a command's changes are not all deletions.
-    pub(super) fn check_disk_space_for(
-        &self,
-        changed: &SmallVec<ChangedRow, 1>,
-    ) -> Result<(), Fault> {
-        let gone =
-            |changed: &ChangedRow| VisibleRow::from_versions(changed.after.versions(), 0).is_none();
+    pub(super) fn check_disk_space_for(&self, changed: &[ChangedKey]) -> Result<(), Fault> {
+        let gone = |key: &ChangedKey| key.cells().all(|(_, after)| !holds_element(after));
         match self.write_restriction() {
             Some(held) if held.0 > AcceptedWrites::Leaving && !changed.iter().all(gone) => {
                 Err(Fault::NoWrites(held.1.clone()))

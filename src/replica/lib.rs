@@ -42,6 +42,7 @@ mod read;
 mod reclaim;
 mod region;
 mod region_table;
+mod row_hashes;
 mod stamps;
 mod step;
 mod sync;
@@ -57,8 +58,9 @@ use redynamo_base::id::{ActorId, Db, NodeId, Region};
 use redynamo_base::invariant;
 use redynamo_causality::context::ContextSigner;
 use redynamo_causality::{Cell, Clock, Dot, Moment, Stamp};
+use redynamo_model::changed_keys::count_rows;
 use redynamo_model::key_reader::RowPage;
-use redynamo_model::{ChangedRow, Delta, Draft, Fault, KeySet, RowSource, View};
+use redynamo_model::{ChangedKey, Delta, Draft, Fault, KeySet, PartChanges, RowSource, View};
 use redynamo_ring::partition::Partitions;
 use redynamo_storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncPolicy};
 
@@ -84,7 +86,7 @@ pub use self::intent_log::{Rejection, STEP_KEYS};
 pub(crate) use self::long_work::LongWorkRegistry;
 use self::long_work::RegionAccess;
 pub use self::long_work::{AccessRequest, ExpectedDuration, ROW_BYTES};
-pub use self::observer::{ObservedRow, RowObserver};
+pub use self::observer::{ObservedKey, RowObserver};
 pub use self::open::Options;
 pub use self::open::ReplicaOpenError;
 pub(crate) use self::pages::LargeValueStore;
@@ -273,7 +275,7 @@ impl Replica {
 
     /// Returns a row's contribution to the digest of its key.
     pub fn row_hash(&self, row: &[u8], cell: &Cell) -> u128 {
-        region::row_hash(self.hash_seed, row, cell)
+        row_hashes::row_hash(self.hash_seed, row, cell)
     }
 
     #[inline]
@@ -403,11 +405,10 @@ impl Replica {
                     if changed.is_empty() {
                         return Ok((answer, None));
                     }
-                    state.effort.end_evaluation(changed.len(), &self.long_work);
-                    state
-                        .effort
-                        .add_processed_rows(changed.len(), &self.long_work)?;
-                    state.effort.claim_commit_memory(changed.len())?;
+                    let rows = count_rows(&changed);
+                    state.effort.end_evaluation(rows, &self.long_work);
+                    state.effort.add_processed_rows(rows, &self.long_work)?;
+                    state.effort.claim_commit_memory(rows)?;
                     if state.effort.interrupt_reason().is_some() {
                         return Err(Fault::Stopped.into());
                     }
@@ -430,7 +431,7 @@ impl Replica {
         &self,
         state: &mut RegionAccess,
         region: Region,
-        (changed, last_dot_counter, is_conditional_write): (SmallVec<ChangedRow, 1>, u64, bool),
+        (changed, last_dot_counter, is_conditional_write): (SmallVec<ChangedKey, 1>, u64, bool),
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
         state.effort.forbid_interrupts();
@@ -440,7 +441,7 @@ impl Replica {
                 .check_may_issue_dots(last.actor, last_dot_counter)?;
         }
         let fan_out = replicate.is_some().then_some(is_conditional_write);
-        let took_sums = changed.iter().any(ChangedRow::cancels_increments);
+        let took_sums = changed.iter().any(ChangedKey::cancels_increments);
         let path = self.row_writer();
         let (delta, ticket) =
             path.commit_draft(state, region, changed, last_dot_counter, fan_out)?;
@@ -500,6 +501,19 @@ impl Replica {
         self.lock_and_apply_delta(delta, now, is_conditional_write, None)
     }
 
+    /// Applies this node's own part of a committed step.
+    pub fn apply_own_part(&self, part: PartChanges, now: u64) -> Result<(), Fault> {
+        let is_long = (self.long_work).reaches_long_work_threshold(count_rows(&part.keys));
+        let mut state = self.lock_or_reserve(part.region, &|| part.key_set(), is_long)?;
+        if let Some(part) = self
+            .row_writer()
+            .commit_part_unless_stale(&mut state, part)?
+        {
+            self.validate_and_apply_delta(&mut state, &part.to_delta(), now, false, None)?;
+        }
+        Ok(())
+    }
+
     /// Like [`Replica::apply`], but also stores the delta as a hint for the unreachable `owner`, in the same batch.
     pub fn apply_with_hint(
         &self,
@@ -550,7 +564,6 @@ impl Replica {
         region: Region,
         deltas: impl Iterator<Item = &'d Delta> + Clone,
     ) -> Result<RegionAccess<'_>, Fault> {
-        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let is_long = deltas.clone().all(|delta| delta.clear.is_none())
             && deltas
                 .clone()
@@ -562,13 +575,23 @@ impl Replica {
             });
             joined.unwrap_or_default()
         };
+        self.lock_or_reserve(region, &keys, is_long)
+    }
+
+    fn lock_or_reserve(
+        &self,
+        region: Region,
+        keys: &dyn Fn() -> KeySet,
+        is_long: bool,
+    ) -> Result<RegionAccess<'_>, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let length = if is_long {
             ExpectedDuration::Long
         } else {
             ExpectedDuration::Any
         };
         let demand = AccessRequest {
-            keys: &keys,
+            keys,
             length,
             may_refuse: false,
         };

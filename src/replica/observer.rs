@@ -8,17 +8,34 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use super::Replica;
-use super::apply::RowUpdate;
+use super::apply::KeyUpdate;
 use redynamo_base::id::{Db, Region};
-use redynamo_causality::Cell;
+use redynamo_causality::CellRef;
 
-/// A row's key, and its cell before and after a change.
-pub type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
+/// A key whose rows gain or lose versions.
+#[derive(Clone, Copy)]
+pub struct ObservedKey<'a>(&'a KeyUpdate);
+
+impl<'a> ObservedKey<'a> {
+    pub fn head(self) -> &'a Bytes {
+        &self.0.head
+    }
+
+    /// Returns whether the key has or had a collection.
+    pub fn has_elements(self) -> bool {
+        self.0.elements.is_some() || self.0.before.summary().is_some()
+    }
+
+    /// Returns the changed rows, before and after. Purges and page repairs rewrite a row without changing it.
+    pub fn cells(self) -> impl Iterator<Item = (CellRef<'a>, CellRef<'a>)> {
+        (self.0.cells()).filter(|(before, after)| !before.dots().eq(after.dots()))
+    }
+}
 
 /// Observes changes to client databases. It is called while the keys are locked, so any later read sees the change.
 pub trait RowObserver: Send + Sync {
     /// Called before rows of a region gain or lose versions.
-    fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
+    fn before_keys_change(&self, region: Region, keys: &mut dyn Iterator<Item = ObservedKey<'_>>);
 
     /// Called before a region is flushed or dropped.
     fn before_region_cleared(&self, region: Region);
@@ -32,21 +49,17 @@ pub(super) struct ObserverSlot {
 
 impl ObserverSlot {
     #[inline]
-    pub(crate) fn notify_rows_if_observed(&self, region: Region, updates: &[RowUpdate]) {
+    pub(crate) fn notify_rows_if_observed(&self, region: Region, updates: &[KeyUpdate]) {
         if self.is_set.load(Ordering::SeqCst) {
             self.notify_row_changes(region, updates);
         }
     }
 
     #[cold]
-    fn notify_row_changes(&self, region: Region, updates: &[RowUpdate]) {
+    fn notify_row_changes(&self, region: Region, updates: &[KeyUpdate]) {
         for observer in self.observers_of(region) {
-            // Skip purges and page repairs, which rewrite a row without changing its versions.
-            let changed = updates
-                .iter()
-                .filter(|it| !it.before.dots().eq(it.after.dots()));
-            let mut rows = changed.map(|it| (&it.row, &*it.before, &*it.after));
-            observer.before_rows_change(region, &mut rows);
+            let keys = updates.iter().map(ObservedKey);
+            observer.before_keys_change(region, &mut keys.filter(|it| it.cells().next().is_some()));
         }
     }
 

@@ -263,9 +263,7 @@ impl Replica {
             stamps.max().unwrap_or_default()
         };
         if !RowKey::is_head(&row) {
-            state
-                .size
-                .account_for_element_change(&row, &Default::default(), &cell);
+            state.size.account_for_element(&row, &cell);
             return Ok(latest(&cell));
         }
         self.row_cache.preload_head(&row, &cell, raw);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::batch_feed::RegionFeeds;
 use super::cache::pending::PendingRows;
@@ -24,9 +24,8 @@ use super::tombstone_index::TombstoneIndex;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
 use redynamo_base::id::{ActorId, Partition, Region};
 use redynamo_base::invariant::{check, enforce};
-use redynamo_base::tally::Tallied;
 use redynamo_causality::{
-    Cell, Clock, Dot, KeySummary, KnownDots, Moment, Payload, RowChange, Version,
+    Cell, CellRef, Clock, Dot, KnownDots, Moment, Payload, RowChange, Version,
 };
 use redynamo_model::delta::put_region;
 use redynamo_model::key_reader::{earliest_deadline, kind_of_head};
@@ -616,39 +615,6 @@ pub(crate) fn token_span(partitions: Partitions, partition: Partition) -> (u64, 
     })
 }
 
-/// Hashes a row's key and the dots of its versions; an absent row hashes to 0. The cluster's `seed` keeps clients from choosing
-/// rows whose hashes cancel out. Payloads are omitted, because a dot's payload never changes and the storage engine checksums
-/// stored bytes.
-pub(crate) fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
-    if cell.is_empty() {
-        return 0;
-    }
-    let len = row.len() + cell.versions().len() * DOT_BYTES;
-    let (mut short, mut long) = ([0; 96], Vec::new());
-    let bytes = short.get_mut(..len).unwrap_or_else(|| {
-        long.resize(len, 0);
-        &mut long
-    });
-    let (key, dots) = bytes.split_at_mut(row.len());
-    key.copy_from_slice(row);
-    let (places, _) = dots.as_chunks_mut::<DOT_BYTES>();
-    for (place, dot) in places.iter_mut().zip(cell.dots()) {
-        *place = (u128::from(dot.actor.0) << 64 | u128::from(dot.counter)).to_be_bytes();
-    }
-    Tallied::Hashes.add(1);
-    xxh3_128_with_seed(bytes, seed)
-}
-
-/// The size of a hashed dot: actor and counter, big-endian.
-const DOT_BYTES: usize = 16;
-
-/// Returns the value to XOR into the Merkle tree when a head row changes. The key's elements are included through its key
-/// summary.
-pub(crate) fn merkle_hash_change(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
-    let others = |head: &Cell| head.summary().map_or(0, KeySummary::digest);
-    row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
-}
-
 /// Returns whether a head row is a single string without a deadline, the common case.
 fn is_plain_string(cell: &Cell) -> bool {
     let [version] = cell.versions() else {
@@ -682,9 +648,9 @@ fn key_count_contribution(cell: &Cell) -> [bool; 4] {
 }
 
 /// Returns whether a change took a row from at most one value to several concurrent values.
-pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
+pub(crate) fn makes_siblings(before: CellRef, after: &Cell) -> bool {
     let has_siblings = |cell| matches!(key_count_contribution(cell), [.., true]);
-    after.versions().len() > 1 && has_siblings(after) && !has_siblings(before)
+    after.versions().len() > 1 && has_siblings(after) && !before.decoded().is_some_and(has_siblings)
 }
 
 /// Returns the amounts to add to the key counts ([`KeyCounts::to_array`]) when a head row changes from `before` to `after`, and whether
@@ -700,13 +666,13 @@ pub(crate) fn key_count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool)
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use redynamo_causality::payload::Value;
     use redynamo_causality::{Stamp, Version};
 
     /// Returns a row with `values` concurrent string values.
-    fn row(values: u64) -> Cell {
+    pub(crate) fn row(values: u64) -> Cell {
         let mut cell = Cell::default();
         (1..=values).for_each(|at| {
             let payload = Payload::Value(Value::without_expiry("v".into()));
@@ -717,20 +683,6 @@ mod tests {
             });
         });
         cell
-    }
-
-    /// The hash must never change, because nodes of different releases compare it.
-    #[test]
-    fn a_row_is_hashed_as_its_key_and_its_dots() {
-        for (key, values) in [(20, 1), (80, 1), (81, 1), (20, 9)] {
-            let mut bytes = vec![7; key];
-            for counter in 1..=values {
-                bytes.put_u64(1);
-                bytes.put_u64(counter);
-            }
-            let expected = xxh3_128_with_seed(&bytes, 5);
-            assert_eq!(row_hash(5, &bytes[..key], &row(values)), expected);
-        }
     }
 
     #[test]

@@ -29,7 +29,7 @@ use redynamo_base::id::{Db, Partition, Region};
 use redynamo_base::invariant::enforce;
 use redynamo_causality::Dot;
 use redynamo_causality::context::ContextSigner;
-use redynamo_model::draft::RegionChanges;
+use redynamo_model::RegionChanges;
 use redynamo_model::intent::KeyId;
 use redynamo_model::{Draft, DraftContext, Fault, Fencing, KeySet, ReplicaBacking, View};
 use redynamo_ring::partition::Partitions;
@@ -221,10 +221,9 @@ impl StepEvaluator<'_> {
         held: &mut HeldRegions,
         changes: &BTreeMap<Region, RegionChanges>,
     ) -> Result<(), Fault> {
-        let rows = || changes.values().flat_map(|(changed, _)| changed);
-        let count = rows().count();
-        let texts = rows().flat_map(|row| row.after.value_data());
-        let bytes: usize = texts.map(|text| text.approx_bytes()).sum();
+        let keys = || changes.values().flat_map(|(changed, _)| changed);
+        let count: usize = keys().map(|key| key.row_count()).sum();
+        let bytes: usize = keys().map(|key| key.approx_data_bytes()).sum();
         let work = count + bytes / ROW_BYTES;
         held.effort.end_evaluation(work, self.long_work);
         held.add_processed_rows(work)?;

@@ -566,7 +566,7 @@ impl World {
             let counted = replica
                 .reader()
                 .locked_region_rows(&state)
-                .recompute_summary(&row(key), &head, &head, &[])
+                .recompute_summary(&row(key), &head, &head, None)
                 .unwrap();
             let facts = |summary: &KeySummary| {
                 let of = |part: &redynamo_causality::KindSummary| {
@@ -596,7 +596,7 @@ impl World {
             );
             tree.xor_into_leaf(
                 leaf,
-                super::region::merkle_hash_change(1, &row(key), &Cell::default(), &head),
+                crate::row_hashes::merkle_hash_change(1, &row(key), &Cell::default(), &head),
             );
         }
         assert_eq!(tree.root(), state.tree.root(), "the tree of {of}");
@@ -735,6 +735,8 @@ fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
     );
 }
 
+#[path = "tests_drafts.rs"]
+mod drafts;
 #[path = "tests_ranges.rs"]
 mod ranges;
 #[path = "tests_ranks.rs"]

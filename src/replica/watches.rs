@@ -19,7 +19,7 @@ use redynamo_base::id::Region;
 use redynamo_base::kind::Kind;
 use redynamo_base::wire::wire;
 use redynamo_causality::dot::put_dots;
-use redynamo_causality::{Cell, Clock, Dot, KeySummary, Payload};
+use redynamo_causality::{Cell, CellRef, Clock, Dot, KeySummary, Payload, Version};
 use redynamo_model::KeySet;
 use redynamo_model::intent::KeyId;
 use redynamo_model::key_reader::kind_of_head;
@@ -204,12 +204,13 @@ impl Watches {
     pub(super) fn invalidate_if_unseen_writes<'d>(
         &self,
         row: &[u8],
-        (before, after): (&Cell, &Cell),
+        (before, after): (CellRef, CellRef),
         new_dots: impl Iterator<Item = &'d Dot>,
         may_be_marker: impl Fn(Dot) -> bool,
     ) {
         // A version that stays changes the fingerprint.
-        if after.versions().iter().any(|it| !it.payload.is_tombstone()) {
+        let is_value = |it: &Version| !it.payload.is_tombstone();
+        if matches!(after, CellRef::Plain(_)) || after.decoded_versions().iter().any(is_value) {
             return;
         }
         let is_written = |watch: &mut Watch| {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that tests catch wrong variants of archives, links and write-back: `wrong_variants.py [--check | --build | NAME...]`.
+"""Checks that tests catch wrong variants of archives, links, undo and write-back: `wrong_variants.py [--check | --build | NAME...]`.
 
 These bugs lie inside a node, where no test can plant them. So a copy of the source gets all of them, each behind a
 switch, and is built once. `--check` only checks that they still fit the source.
@@ -24,7 +24,10 @@ pub fn is_wrong(name: &str) -> bool {
 """
 STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
 WRITE_GATE, WRITE_BACK = "src/replication/shared/gate.rs", "src/storage/tables/write_back.rs"
-KEY_TESTS = "disk::key_tests"
+EDITS, DRAFTS = "src/model/element_edits.rs", "src/replica/apply/drafts.rs"
+KEY_TESTS, DRAFT_TESTS = "disk::key_tests", "collections::drafts"
+# Unit tests, which have fixed seeds, and their crates.
+UNIT_TESTS = {KEY_TESTS: "storage", DRAFT_TESTS: "replica"}
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -73,7 +76,8 @@ VARIANTS = {
     "dead-dots-come-first": Variant("sites::linked", [(MERGING, "self.add_command(false);", "self.add_command(WRONG);")]),
     "a-merge-survives-a-takeover": Variant("sites::follower::a_late_merge", [
         (GATE, "unwrap_or_default() != call.arg(2)", "@ && !WRONG")]),
-    "a-batch-lacks-range-tombstones": Variant("sites::linked", [(FEED, "if update.tag == RowTag::HEAD", "@ && !WRONG")]),
+    "a-batch-lacks-range-tombstones": Variant("sites::linked", [
+        (FEED, "added_tombstones(&key.before, &key.after)", "@.into_iter().filter(|_| !WRONG)")]),
     "a-shared-site-deletes-by-its-own-clock": Variant("sites::shared::a_login", [
         (GATE, "Some(self.merged.lock().until_ms)", "if WRONG { Some(u64::MAX) } else { @ }")]),
     "a-follower-deletes-expired-keys": Variant("sites::follower::a_key_that_the_home", [
@@ -102,6 +106,17 @@ VARIANTS = {
     "a-split-key-is-packed": Variant(KEY_TESTS, [(WRITE_BACK, "stored.is_lost || self.is_split()", "@ && !WRONG")]),
     "a-damaged-key-is-not-marked": Variant(KEY_TESTS, [(WRITE_BACK, "*is_lost = true", "*is_lost = !WRONG")]),
     "a-plain-value-is-taken-for-a-packed-key": Variant(KEY_TESTS, [(WRITE_BACK, "if !may_be_packed(space, row, &value)", "@ || WRONG")]),
+    "an-undone-element-stays-changed": Variant(DRAFT_TESTS, [(EDITS, "slot.is_changed = undo.is_changed", "@ || WRONG")]),
+    "an-undone-edit-still-supersedes": Variant(DRAFT_TESTS, [(EDITS, "slot.unheld.truncate(undo.unheld);", "if !WRONG { @ }")]),
+    "an-element-is-saved-only-once": Variant(DRAFT_TESTS, [
+        (EDITS, "(std::mem::replace(&mut slot.saved_in, savepoint) != savepoint)", "(!(WRONG && slot.saved_in != 0) && @)")]),
+    "a-restored-element-is-not-listed": Variant(DRAFT_TESTS, [
+        (EDITS, "self.set_after(undo.at, undo.cell);", "if WRONG { self.slots[undo.at].after = undo.cell; } else { @ }")]),
+    "elements-stay-absent-after-an-undone-deletion": Variant(DRAFT_TESTS, [
+        ("src/model/draft/working_set/savepoint.rs", "if is_cleared(&key.collections)", "@ && !WRONG")]),
+    "a-draft-overwrites-a-changed-head": Variant(DRAFT_TESTS, [(DRAFTS, "head.dots().eq(key.before.dots())", "(WRONG || @)")]),
+    "a-draft-overwrites-changed-elements": Variant(DRAFT_TESTS, [(DRAFTS, "head.summary() == key.before.summary()", "(WRONG || @)")]),
+    "a-draft-is-committed-after-its-delta": Variant(DRAFT_TESTS, [(DRAFTS, "part.counters.clone().any(is_known)", "@ && !WRONG")]),
 }
 
 
@@ -133,12 +148,12 @@ def build(edited):
 
 
 def compile_tests():
-    targets = ["--package", "redynamo", "--package", "redynamo-storage", "--lib", "--test", "sim"]
+    targets = ["--package", "redynamo", *(f"--package=redynamo-{name}" for name in UNIT_TESTS.values()), "--lib", "--test", "sim"]
     command = ["cargo", "test", "--locked", "--release", "--no-run", *targets]
     built = subprocess.run(command, check=False, cwd=COPY, capture_output=True, text=True)
     if built.returncode != 0:
         sys.exit(built.stderr)
-    return {name: COPY / re.search(rf"Executable .*\((.*{name}-\w+)\)", built.stderr)[1] for name in ("sim", "storage")}
+    return {name: COPY / re.search(rf"Executable .*\((.*{name}-\w+)\)", built.stderr)[1] for name in ("sim", *UNIT_TESTS.values())}
 
 
 def run(program, test, wrong, first):
@@ -148,8 +163,7 @@ def run(program, test, wrong, first):
 
 def is_caught(programs, name):
     test = VARIANTS[name].test
-    # The store's tests have fixed seeds.
-    program, seeds = (programs["storage"], 1) if test == KEY_TESTS else (programs["sim"], MAX_SEEDS)
+    program, seeds = (programs[UNIT_TESTS[test]], 1) if test in UNIT_TESTS else (programs["sim"], MAX_SEEDS)
     for first in range(0, seeds, SEEDS_AT_ONCE):
         wrong = run(program, test, name, first)
         if wrong.returncode != 0:

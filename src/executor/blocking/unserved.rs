@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::queues::{AwaitedKey, WaitQueues};
 use redynamo_base::id::Region;
 use redynamo_model::RowKey;
-use redynamo_replica::{ObservedRow, RowObserver};
+use redynamo_replica::{ObservedKey, RowObserver};
 use redynamo_replication::Replicator;
 
 /// The awaited keys that have changed since their clients were last woken.
@@ -90,17 +89,10 @@ impl UnservedChanges {
 }
 
 impl RowObserver for UnservedChanges {
-    fn before_rows_change(&self, _: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
-        let mut last = None;
-        for (row, before, _) in rows {
-            // No client waits for a string. A new collection shows in the rows of its elements.
-            if before.summary().is_none() && RowKey::is_head(row) {
-                continue;
-            }
-            let prefix = RowKey::collection_prefix(row).and_then(<[u8]>::split_last);
-            let key = prefix.map(|(_, key)| key);
-            if std::mem::replace(&mut last, key) != key
-                && let Ok(RowKey { db, key, .. }) = RowKey::decode(Bytes::clone(row))
+    fn before_keys_change(&self, _: Region, keys: &mut dyn Iterator<Item = ObservedKey<'_>>) {
+        // No client waits for a string.
+        for changed in keys.filter(|it| it.has_elements()) {
+            if let Ok(RowKey { db, key, .. }) = RowKey::decode(changed.head().clone())
                 && let Some(key) = self.queues.find_key(&(db, key))
             {
                 self.note(key);

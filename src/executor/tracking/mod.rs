@@ -40,7 +40,7 @@ use redynamo_model::RowKey;
 use redynamo_model::key_reader::may_have_expired_data;
 use redynamo_peer::ChangedKeys;
 use redynamo_peer::env::Env;
-use redynamo_replica::{ObservedRow, Replica, RowObserver};
+use redynamo_replica::{ObservedKey, Replica, RowObserver};
 use redynamo_replication::shared::effects::WriterScope;
 use redynamo_replication::shared::hooks::ClientCaches;
 
@@ -213,24 +213,28 @@ impl ClientCacheTracker {
 }
 
 impl RowObserver for ClientCacheTracker {
-    fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
+    fn before_keys_change(
+        &self,
+        region: Region,
+        changed: &mut dyn Iterator<Item = ObservedKey<'_>>,
+    ) {
         let (mut keys, mut writer) = (Vec::<Bytes>::new(), WriterScope::current_writer());
-        for (row, before, after) in rows {
-            let Ok(RowKey { key, .. }) = RowKey::decode(row.clone()) else {
+        for changed in changed {
+            let Ok(RowKey { key, .. }) = RowKey::decode(changed.head().clone()) else {
                 continue;
             };
-            self.record_sibling_deadlines(&key, after, || self.env.now_ms());
-            // A write also deletes the expired keys that it finds, and a slow one may store a value that has expired meanwhile.
-            // Do not attribute either to the writing client, or `NOLOOP` would suppress an invalidation that the client needs.
-            let has_expired = |cell| may_have_expired_data(cell, self.env.now_ms());
-            writer.take_if(|_| has_expired(before) || has_expired(after));
-            if keys.last() != Some(&key) {
-                // Copy the key, so that it does not keep a whole batch's buffer alive.
-                keys.push(Bytes::copy_from_slice(&key));
+            for (before, after) in changed.cells() {
+                let (before, after) = (before.decoded(), after.decoded());
+                after.inspect(|it| self.record_sibling_deadlines(&key, it, || self.env.now_ms()));
+                // A write also deletes the expired keys that it finds, and a slow one may store a value that has expired meanwhile.
+                // Do not attribute either to the writing client, or `NOLOOP` would suppress an invalidation that the client needs.
+                let has_expired = |cell| may_have_expired_data(cell, self.env.now_ms());
+                writer.take_if(|_| before.into_iter().chain(after).any(has_expired));
             }
+            // Copy the key, so that it does not keep a whole batch's buffer alive.
+            keys.push(Bytes::copy_from_slice(&key));
         }
         keys.sort_unstable();
-        keys.dedup();
         let mut state = self.state.lock();
         if state.routing.coordinates(region) {
             self.report_changed_keys(&mut state, ChangedKeys { keys, writer });

@@ -14,6 +14,7 @@
 //! If concurrent writes leave two types under one key, ordinary commands see the one with the higher `Kind` number. Choosing by
 //! timestamp would need a version in the head row that every creation writes and every removal races with.
 
+use super::working_set::ElementAt;
 use super::*;
 use crate::key_reader::{CollectionInfo, Element, KeyContents, KeyReader, PAGE_ROWS};
 use redynamo_base::kind::RowTag;
@@ -83,26 +84,20 @@ impl Draft<'_> {
             kind_summary_mut(&mut self.rows.collections_mut(head_at).parts, kind).count
                 <= order::MAX_ORDERED_ELEMENTS
         };
-        self.editor().change_element(key, kind.tag(), name, |edit| {
-            let new = edit.visible().is_none();
-            match ttl {
-                Ttl::Set(deadline) if is_ordered && !new => {
-                    edit.set_keeping_insertion_order(data, deadline)
-                }
-                _ => edit.set(data.into(), ttl),
-            }
-            new
-        })
+        let mut editor = self.editor();
+        let target = editor.open_element(key, kind.tag(), name)?;
+        Ok(editor.set_element(&target, data, ttl, is_ordered))
     }
 
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
         let head_at = self.editor().find_or_load_head(key)?;
-        let row = long_member::element_row_key(&self.rows.row_at(head_at).key, kind.tag(), name);
-        if !self.editor().load_if_exists(head_at, &row)? {
-            return Ok(false);
+        let head = &self.rows.key_at(head_at).head;
+        let name = long_member::stored_element_name(head, kind.tag(), name);
+        match self.editor().load_if_exists(head_at, kind.tag(), &name)? {
+            Some(element) => self.remove_loaded_element(key, kind, element),
+            None => Ok(false),
         }
-        self.remove_element_row(key, kind, (head_at, row))
     }
 
     /// Removes an element that a scan returned, without looking it up again.
@@ -110,35 +105,26 @@ impl Draft<'_> {
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
-        element: &Element,
+        Element { name, cell }: &Element,
     ) -> Result<bool, Fault> {
-        let head_at = self.editor().find_or_load_head(key)?;
-        let head = &self.rows.row_at(head_at).key;
-        let row = RowKey::element(head, collection.kind.tag(), &element.name);
-        // Put the scanned cell into the draft, to avoid reading the row again. Do not if the cell may be incomplete, because the
-        // scan omitted versions that expired with the key.
-        if collection.hidden_until.is_none() && self.rows.position_of(&row).is_none() {
-            self.rows
-                .push_row(row.clone(), element.cell.clone(), Some(head_at));
-        }
-        self.remove_element_row(key, collection.kind, (head_at, row))
+        let (head_at, tag) = (self.editor().find_or_load_head(key)?, collection.kind.tag());
+        // The cell is incomplete if the scan omitted versions that expired with the key.
+        let element = match collection.hidden_until {
+            None => self.rows.find_or_push_element(head_at, tag, name, cell),
+            Some(_) => self.editor().find_or_load_element(head_at, tag, name)?,
+        };
+        self.remove_loaded_element(key, collection.kind, element)
     }
 
-    fn remove_element_row(
+    fn remove_loaded_element(
         &mut self,
         key: &[u8],
         kind: Kind,
-        (head_index, row): (usize, Bytes),
+        element: ElementAt,
     ) -> Result<bool, Fault> {
         let removed = self
             .editor()
-            .change_row(head_index, kind.tag(), row, |edit| {
-                let there = edit.visible().is_some();
-                if there {
-                    edit.remove();
-                }
-                there
-            })?;
+            .remove_element_if(element, |it| it.visible().is_some());
         if removed {
             self.clear_deadline_if_empty(key, kind)?;
         }
@@ -153,9 +139,10 @@ impl Draft<'_> {
         name: &[u8],
         data: Bytes,
     ) -> Result<(), Fault> {
-        self.editor().change_element(key, tag, name, |edit| {
-            edit.set(data.into(), Ttl::Set(Deadline::Never))
-        })
+        let mut editor = self.editor();
+        let target = editor.open_element(key, tag, name)?;
+        editor.set_element(&target, data, Ttl::Set(Deadline::Never), false);
+        Ok(())
     }
 
     /// Removes a metadata row of a collection, such as a stream's consumer group. The collection must have other rows left.
@@ -404,7 +391,7 @@ impl Draft<'_> {
             // Keep the expiry versions, because they may also apply to the key's collections.
             let mut named = context.clone();
             let ends = |version: &&Version| matches!(version.payload, Payload::Expiry(_));
-            for end in self.load_head_row(key)?.versions().filter(ends) {
+            for end in self.load_key(key)?.row.versions().filter(ends) {
                 named.dots.retain(|dot| *dot != end.dot);
             }
             self.edit_head_row(key)?.remove_with_context(&named);
@@ -420,7 +407,7 @@ impl Draft<'_> {
 
     /// Removes a key's deadline if the key has become empty.
     fn clear_deadline_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
-        let touched = self.rows.collections_of(&self.head_row_key(key));
+        let touched = self.load_key(key)?.collections.as_deref();
         let there = touched.is_some_and(|Collections { parts, .. }| {
             parts
                 .iter()
@@ -435,7 +422,7 @@ impl Draft<'_> {
     }
 }
 
-impl Row {
+impl LoadedKey {
     /// Returns `cell` with the key summary from `collections`, or with the stored summary if that is `None`.
     pub(super) fn cell_with_summary(
         &self,
@@ -446,12 +433,12 @@ impl Row {
             parts: collections.parts.clone(),
             ..KeySummary::default()
         });
-        with_summary(cell, changed.or_else(|| self.before.summary().cloned()))
+        with_summary(cell, changed.or_else(|| self.row.before.summary().cloned()))
     }
 
-    /// Returns the row's cell with an up-to-date key summary.
+    /// Returns the head row with an up-to-date key summary.
     pub(super) fn current_cell(&self) -> Arc<Cell> {
-        self.cell_with_summary(&self.cell, self.collections.as_deref())
+        self.cell_with_summary(&self.row.cell, self.collections.as_deref())
     }
 }
 

@@ -71,7 +71,7 @@ impl RowEdit<'_> {
                     && self.row.cell.value_versions().next().is_none()
             }
             Deadline::At(_) => {
-                !stated.any(|it| !self.context.is_sloppy() || self.row.made.contains(&it.dot))
+                stated.all(|it| self.context.is_sloppy() && self.row.before.contains_dot(it.dot))
             }
         };
         drop(stated);

@@ -13,14 +13,13 @@ impl Draft<'_> {
         &self,
         includes_region: impl Fn(Region) -> bool,
     ) -> Vec<Bytes> {
-        let expired = self.rows.iter().filter(|row| {
-            may_have_expired_data(&row.before, self.now())
-                && RowKey::is_head(&row.key)
-                && may_have_expired_data(&row.current_cell(), self.now())
-                && RowKey::region_of(&row.key, self.scope.context().partitions)
+        let expired = self.rows.iter().filter(|key| {
+            may_have_expired_data(&key.row.before, self.now())
+                && may_have_expired_data(&key.current_cell(), self.now())
+                && RowKey::region_of(&key.head, self.scope.context().partitions)
                     .is_some_and(&includes_region)
         });
-        expired.map(|row| row.key.clone()).collect()
+        expired.map(|key| key.head.clone()).collect()
     }
 
     /// Deletes all expired data of the key whose head row is `head`.
@@ -28,7 +27,7 @@ impl Draft<'_> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
         self.in_database(db, |draft| {
-            if draft.load_head_row(&key)?.more {
+            if draft.load_key(&key)?.more {
                 draft.delete_expired_collections(&key, &|_| true, u64::MAX)
             } else {
                 draft.delete_expired(&key, |_| true)
@@ -39,9 +38,9 @@ impl Draft<'_> {
 
     /// Counts the written keys that had expired but were not deleted yet.
     pub fn count_overwritten_expired_keys(&self) -> usize {
-        let changed = self.rows.iter().filter(|row| row.is_changed());
+        let changed = self.rows.iter().filter(|key| key.has_head_changed());
         changed
-            .filter(|row| is_expired_key(&row.before, self.now()) && RowKey::is_head(&row.key))
+            .filter(|key| is_expired_key(&key.row.before, self.now()))
             .count()
     }
 }

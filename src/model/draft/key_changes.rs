@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Row;
+use crate::element_edits::{ElementEdit, ElementEdits};
 use crate::key_reader::{PAGE_ROWS, RowPage};
 use crate::rank::{RankChanges, holds_element};
 use crate::row::{RowKey, next_row_key};
 use crate::summarize::index_row_of;
 use crate::view::{Fault, KeyedCellIter, RowSource};
-use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_causality::Cell;
 
 /// Work on up to this many rows is not worth avoiding.
@@ -82,7 +81,7 @@ impl RowRange {
 /// the elements here.
 #[derive(Default)]
 pub(super) struct KeyChanges {
-    /// The positions, in the draft's row list, of rows that were loaded or changed but are not yet reflected in this struct.
+    /// The positions of the edits that are not yet reflected in this struct.
     pub(crate) stale: Vec<usize>,
     /// The draft's rows that are not empty.
     rows: BTreeMap<Bytes, Arc<Cell>>,
@@ -96,33 +95,29 @@ pub(super) struct KeyChanges {
 }
 
 impl KeyChanges {
-    /// Updates this sorted overlay with the rows that the draft has loaded or changed since the last call.
-    pub(crate) fn update_from_draft_rows(&mut self, head: &Bytes, rows: &[Row]) {
+    /// Updates this sorted overlay with the elements that the draft has changed since the last call.
+    pub(crate) fn update_from_draft_rows(&mut self, head: &Bytes, edits: &ElementEdits) {
         // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is
         // cheaper than updating them row by row.
         if self.stale.len() > FEW_ROWS + self.rows.len() / 8 {
             self.moves.clear();
         }
         for at in std::mem::take(&mut self.stale) {
-            let row = &rows[at];
-            if let Some((tag, _)) = RowKey::tag_and_element(&row.key)
-                && tag != RowTag::HEAD
-                && tag.role() != RowRole::Index
-            {
-                self.update_row(head, tag, row);
-            }
+            let after = edits.share(edits.current(at));
+            self.update_row(head, edits.get(at), after);
         }
     }
 
-    fn update_row(&mut self, head: &Bytes, tag: RowTag, row: &Row) {
+    fn update_row(&mut self, head: &Bytes, edit: ElementEdit, after: Arc<Cell>) {
+        let (tag, row) = (edit.tag, edit.row_key(head));
         let with_index = |cell: Arc<Cell>| {
-            let index = index_row_of(head, tag, &row.key, &cell);
-            let own = (!cell.is_empty()).then(|| (row.key.clone(), cell));
+            let index = index_row_of(head, tag, &row, &cell);
+            let own = (!cell.is_empty()).then(|| (row.clone(), cell));
             own.into_iter()
                 .chain(index.map(|(key, cell)| (key, Arc::new(cell))))
         };
-        if !self.replaced.contains_key(&row.key) {
-            for (key, cell) in with_index(row.before.clone()) {
+        if !edit.before.is_empty() && !self.replaced.contains_key(&row) {
+            for (key, cell) in with_index(Arc::new(edit.before.to_cell())) {
                 let is_ranked = holds_element(&cell);
                 if is_ranked && let Some(moves) = self.cached_rank_changes(&key) {
                     moves.removed.insert(&key);
@@ -130,14 +125,14 @@ impl KeyChanges {
                 self.replaced.insert(key, is_ranked);
             }
         }
-        let former = self.rows.get(&row.key).cloned();
+        let former = self.rows.get(&row).cloned();
         for (key, _) in former.into_iter().flat_map(with_index) {
             if let Some(moves) = self.cached_rank_changes(&key) {
                 moves.added.remove(&key);
             }
             self.rows.remove(&key);
         }
-        for (key, cell) in with_index(row.cell.clone()) {
+        for (key, cell) in with_index(after) {
             if let Some(moves) = self
                 .cached_rank_changes(&key)
                 .filter(|_| holds_element(&cell))
@@ -158,7 +153,7 @@ impl KeyChanges {
         let (first, end) = RowKey::collection_bounds(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {
             let added = self.rows.range::<Bytes, _>(&first..&end);
-            let added = added.filter(|(_, cell)| holds_element(cell));
+            let added = added.filter(|(_, cell)| holds_element(*cell));
             let removed = self.replaced.range::<Bytes, _>(&first..&end);
             let removed = removed.filter(|(_, is_ranked)| **is_ranked);
             RankChanges {
@@ -166,11 +161,6 @@ impl KeyChanges {
                 removed: removed.map(|(row, _)| row.clone()).collect(),
             }
         })
-    }
-
-    /// Returns the keys of the draft's non-empty rows.
-    pub(crate) fn row_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.rows.keys()
     }
 
     /// Returns the first `limit` of the draft's rows in `range`.

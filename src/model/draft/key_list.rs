@@ -10,7 +10,7 @@ use redynamo_ring::Token;
 const MAX_DRAWS: usize = 8;
 
 /// A key that the draft has changed.
-struct ChangedKey {
+struct ListedChange {
     token: u64,
     key: Bytes,
     was_counted: bool,
@@ -46,7 +46,7 @@ impl Draft<'_> {
         if !changed.is_empty() {
             let names = set_of(changed.iter().map(|it| &it.key));
             keys.retain(|(_, key)| !names.contains(key));
-            let is_listed = |it: &ChangedKey| {
+            let is_listed = |it: &ListedChange| {
                 it.kind.is_some()
                     && filter.kind.is_none_or(|kind| it.kind == Some(kind))
                     && filter.matches_name(&it.key)
@@ -77,7 +77,7 @@ impl Draft<'_> {
         &mut self,
         db: Db,
         includes_token: impl Fn(u64) -> bool,
-    ) -> Result<Vec<ChangedKey>, Fault> {
+    ) -> Result<Vec<ListedChange>, Fault> {
         let heads =
             changed_heads(&self.rows, db, includes_token).filter_map(|(head, was_counted)| {
                 Some((RowKey::decode(head.clone()).ok()?.key, was_counted))
@@ -85,7 +85,7 @@ impl Draft<'_> {
         let heads: Vec<_> = heads.collect();
         self.in_database(db, |draft| {
             let describe = |(key, was_counted): (Bytes, bool)| {
-                Ok(ChangedKey {
+                Ok(ListedChange {
                     token: Token::of(&key).raw(),
                     kind: draft.kind(&key)?,
                     key,
@@ -136,12 +136,11 @@ fn changed_heads(
     db: Db,
     includes_token: impl Fn(u64) -> bool,
 ) -> impl Iterator<Item = (&Bytes, bool)> {
-    let is_meant = move |row: &&Row| {
-        (row.is_changed() || row.collections.is_some())
-            && row.key.first() == Some(&db.0)
-            && RowKey::token_of(&row.key).is_some_and(|token| includes_token(token.raw()))
-            && RowKey::is_head(&row.key)
+    let is_meant = move |key: &&LoadedKey| {
+        (key.has_head_changed() || key.collections.is_some())
+            && key.head.first() == Some(&db.0)
+            && RowKey::token_of(&key.head).is_some_and(|token| includes_token(token.raw()))
     };
-    let heads = rows.iter().filter(is_meant);
-    heads.map(|row| (&row.key, kind_of_head(&row.before, 0).is_some()))
+    let keys = rows.iter().filter(is_meant);
+    keys.map(|key| (&key.head, kind_of_head(&key.row.before, 0).is_some()))
 }

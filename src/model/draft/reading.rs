@@ -94,8 +94,8 @@ impl KeyReader for Draft<'_> {
 
     fn read_cell(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.has_read = true;
-        let cell = match self.rows.position_of(row) {
-            Some(at) => self.rows.row_at(at).cell.clone(),
+        let cell = match self.rows.cell_if_loaded(row) {
+            Some(cell) => cell,
             None => self.editor().read_from_source(row)?,
         };
         self.load_values_if_element(row, cell)
@@ -181,8 +181,12 @@ impl KeyReader for Draft<'_> {
 /// Reads rows with the draft's uncommitted changes applied.
 impl RowSource for Draft<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        let at = self.editor().find_or_load_row(row.clone())?;
-        Ok(self.rows.row_at(at).current_cell())
+        let head_at = self.editor().find_or_load_head_of(row)?;
+        if RowKey::is_head(row) {
+            return Ok(self.rows.key_at(head_at).current_cell());
+        }
+        let loaded = self.rows.cell_if_loaded(row);
+        loaded.map_or_else(|| self.editor().read_from_source(row), Ok)
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {

@@ -14,9 +14,6 @@ struct MultiRegionState {
     databases: u16,
 }
 
-/// The rows that a draft changed in one region, and the last dot counter that it issued there.
-pub type RegionChanges = (SmallVec<ChangedRow, 1>, u64);
-
 /// The regions and databases that a draft may use, and the dot counter of each region.
 pub struct DraftScope {
     context: DraftContext,
@@ -90,8 +87,7 @@ impl DraftScope {
 
     /// Issues the next dot of a draft that has one region.
     pub(super) fn issue_dot(&mut self) -> Dot {
-        self.context.counter += 1;
-        Dot::new(self.context.actor, self.context.counter)
+        self.context.issue_dot()
     }
 
     /// Returns the stamp of the draft's last command.
@@ -205,27 +201,21 @@ impl Draft<'_> {
     /// Discards the changes, and returns the last dot counter of each region that they are in.
     pub fn into_last_counters(mut self) -> BTreeMap<Region, u64> {
         let mut counters = BTreeMap::new();
-        for row in self.rows.drain().filter(|row| row.is_changed()) {
-            let context = self.scope.context_for(&row.key);
+        for key in self.rows.drain().filter(|key| key.is_changed()) {
+            let context = self.scope.context_for(&key.head);
             counters.insert(context.region, context.counter);
         }
         counters
     }
 
-    /// Returns the changed rows and the last dot counter of each region that the draft has changed.
+    /// Returns the changed keys and the last dot counter of each region that the draft has changed.
     pub fn into_changes_by_region(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
-        // Most drafts have one region, and the first then gets room for all rows.
-        let mut room = self.rows.len();
-        for row in self.rows.drain() {
-            let context = self.scope.context_for(&row.key);
-            if invariant::is_checking() {
-                row.assert_delta_reproduces_change(context);
-            }
-            if row.is_changed() {
+        for key in self.rows.drain() {
+            let context = self.scope.context_for(&key.head);
+            if let Some(key) = key.into_changed(context) {
                 let (changed, counter) = regions.entry(context.region).or_default();
-                changed.reserve(std::mem::take(&mut room));
-                changed.push(row.into_changed_row());
+                changed.push(key);
                 *counter = context.counter;
             }
         }

@@ -36,16 +36,15 @@ impl Remnant {
 
     /// Writes the remnant, after its row has been flushed.
     pub fn leave_in(&self, draft: &mut Draft) -> Result<(), Fault> {
-        let Some((head, (tag, _))) =
-            RowKey::head_of(&self.row).zip(RowKey::tag_and_element(&self.row))
-        else {
+        let Some((tag, element)) = RowKey::tag_and_element(&self.row) else {
             return Ok(());
         };
-        let head_at = draft.editor().find_or_load_row(head)?;
+        let mut editor = draft.editor();
+        let head_at = editor.find_or_load_head_of(&self.row)?;
         if tag != RowTag::HEAD {
-            return draft
-                .editor()
-                .change_row(head_at, tag, self.row.clone(), |edit| self.write(edit));
+            let element = editor.find_or_load_element(head_at, tag, element)?;
+            editor.change_loaded(element, |edit| self.write(edit));
+            return Ok(());
         }
         self.write(&mut draft.rows.edit(head_at, &mut draft.scope));
         Ok(())

@@ -2,7 +2,17 @@
 
 use super::*;
 
-impl RowEdit<'_> {
+impl<'d> RowEdit<'d> {
+    #[inline]
+    pub(super) fn new(row: &'d mut Row, context: &'d mut DraftContext) -> RowEdit<'d> {
+        RowEdit {
+            row,
+            context,
+            key_ends: Deadline::Never,
+            earliest: Stamp::default(),
+        }
+    }
+
     pub(super) fn visible(&self) -> Option<VisibleRow<'_>> {
         VisibleRow::of(&self.row.cell, self.context.moment.now)
     }
@@ -25,7 +35,8 @@ impl RowEdit<'_> {
     /// Overwrites an existing element, preserving its position in insertion order.
     pub(super) fn set_keeping_insertion_order(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
-        let generation = order::dot_keeping_insertion_order(&self.row.cell, next);
+        let generation =
+            order::dot_keeping_insertion_order(order::first_insertion(&self.row.cell), next);
         let seen = self.supersede_and_cancel_increments(|_| true);
         let value = value_payload(data.into(), deadline, generation, seen);
         self.write_expiring(deadline, value);
@@ -139,20 +150,14 @@ impl RowEdit<'_> {
         self.write_with_stamp(self.stamp_capped_at(deadline), payload);
     }
 
-    /// Returns the stamp for a version that expires at `deadline`. It is capped at the deadline: stamps can run ahead of the wall
-    /// clock, and a version stamped after its deadline would never expire.
     fn stamp_capped_at(&self, deadline: Deadline) -> Stamp {
-        let (stamp, end) = (self.context.moment.stamp, deadline.min(self.key_ends));
-        let capped = end
-            .ms()
-            .map_or(stamp, |ms| stamp.min(Stamp::first_in_ms(ms)));
+        let capped = self.context.stamp_capped_at(deadline.min(self.key_ends));
         capped.max(self.earliest)
     }
 
     fn write_with_stamp(&mut self, stamp: Stamp, payload: Payload) {
         let stamp = self.marked_stamp(stamp, &payload);
-        self.context.counter += 1;
-        let dot = Dot::new(self.context.actor, self.context.counter);
+        let dot = self.context.issue_dot();
         self.row.made.push(dot);
         Arc::make_mut(&mut self.row.cell).insert(Version {
             dot,

@@ -1,7 +1,7 @@
 //! Scores of sorted sets in a draft.
 
 use super::*;
-use crate::score::{normalize_zero, to_stored_bytes};
+use crate::score::{from_stored_bytes, normalize_zero, to_stored_bytes};
 use redynamo_causality::Reached;
 use redynamo_causality::score::{ScoreAfterIncrement, hash_dots_except};
 
@@ -13,14 +13,25 @@ impl Draft<'_> {
         name: &[u8],
         new_score_from: impl FnOnce(Option<f64>) -> Option<f64>,
     ) -> Result<Option<f64>, Fault> {
-        self.editor()
-            .change_element(key, Kind::Zset.tag(), name, |edit| {
+        let (mut editor, ttl) = (self.editor(), Ttl::Set(Deadline::Never));
+        let target = editor.open_element(key, Kind::Zset.tag(), name)?;
+        let Some(plain) = editor.plain_cell(&target) else {
+            return Ok(editor.change_cell(&target, |edit| {
                 let now = edit.visible().map(|visible| visible.score());
                 if let Some(score) = new_score_from(now) {
-                    edit.set(to_stored_bytes(score).into(), Ttl::Set(Deadline::Never));
+                    edit.set(to_stored_bytes(score).into(), ttl);
                 }
                 now
-            })
+            }));
+        };
+        let now = plain.map(|it| from_stored_bytes(it.value));
+        if let Some(score) = new_score_from(now)
+            && (editor.try_set_plain(&target, &normalize_zero(score).to_be_bytes(), false))
+                .is_none()
+        {
+            editor.set_element(&target, to_stored_bytes(score), ttl, false);
+        }
+        Ok(now)
     }
 
     /// Adds `by` to a member's score (0 if absent), and returns the sum, or `None` if that is NaN. Concurrent increments on other

@@ -1,9 +1,8 @@
 //! Merges versions that another site has written into a draft, with their dots. See rule 35 (links).
 
 use super::*;
-use crate::summarize::apply_row_change_to_summary;
 use redynamo_base::codec::put_bytes;
-use redynamo_base::kind::RowRole;
+use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_base::wire::wire;
 use redynamo_causality::Clock;
 
@@ -69,7 +68,7 @@ impl SiteChanges {
         }
         let seen = draft
             .row_source
-            .region_clock(&draft.rows.row_at(head_at).key);
+            .region_clock(&draft.rows.key_at(head_at).head);
         for (head, tombstone) in &self.tombstones {
             let at = load_head_in(draft, region, head)?;
             draft.editor().hide_elements(at, tombstone)?;
@@ -85,8 +84,8 @@ impl SiteChanges {
         let mut unseen = self.clock.without(&seen);
         if !unseen.is_empty() {
             // The key counts as written even without dead dots, since a new coordinator locks only written keys again.
-            let head = draft.rows.edit(head_at, &mut draft.scope).row;
-            head.has_site_versions = true;
+            let head = draft.rows.key_mut(head_at);
+            head.row.has_site_versions = true;
             if self.is_last {
                 head.site_dots.iter().for_each(|it| unseen.join(it));
                 head.site_dots = Some(Arc::new(unseen));
@@ -101,7 +100,7 @@ fn load_head_in(draft: &mut Draft, region: Region, row: &Bytes) -> Result<usize,
     let key = RowKey::decode(row.clone()).map_err(|_| invalid_row())?.key;
     let is_in_region = draft.scope.context().partitions.of_key(&key) == region.partition;
     let at = draft.editor().find_or_load_head(&key)?;
-    (is_in_region && RowKey::belongs_to_key(row, &draft.rows.row_at(at).key))
+    (is_in_region && RowKey::belongs_to_key(row, &draft.rows.key_at(at).head))
         .then_some(at)
         .ok_or_else(invalid_row)
 }
@@ -114,12 +113,14 @@ fn merge_row(
 ) -> Result<(), Fault> {
     let tag = RowKey::tag_and_element(row).filter(|it| it.0.role() != RowRole::Index);
     let (tag, name) = tag.ok_or_else(invalid_row)?;
-    let at = if RowKey::is_head(row) {
-        head_at
-    } else {
-        draft.editor().find_or_load_element(head_at, row.clone())?
+    let element = match tag {
+        RowTag::HEAD if RowKey::is_head(row) => None,
+        _ => Some(draft.editor().find_or_load_element(head_at, tag, name)?),
     };
-    let before = draft.rows.row_at(at).cell.clone();
+    let before = match element {
+        Some(element) => draft.rows.shared_element(element),
+        None => draft.rows.key_at(head_at).row.cell.clone(),
+    };
     let is_gone = |it: &Version| {
         is_shared_between_sites(it) && seen_there.contains(it.dot) && !theirs.contains_dot(it.dot)
     };
@@ -130,25 +131,25 @@ fn merge_row(
     if new.peek().is_none() && !before.versions().iter().any(is_gone) {
         return Ok(());
     }
-    let edited = draft.rows.edit(at, &mut draft.scope).row;
-    edited.supersede(is_gone);
-    edited.has_site_versions = true;
-    for version in new {
-        // The cache keeps the cell of a head row, but copies the bytes of an element.
-        let is_kept = at == head_at;
-        let version = if is_kept {
-            version.detached_from_receive_buffer()
-        } else {
-            version.clone()
-        };
-        Arc::make_mut(&mut edited.cell).insert(version);
-    }
-    if let Some(kind) = tag.kind().filter(|_| at != head_at) {
-        let after = edited.cell.clone();
-        draft.rows.edit(head_at, &mut draft.scope).row.more = true;
-        let part =
-            collections::kind_summary_mut(&mut draft.rows.collections_mut(head_at).parts, kind);
-        apply_row_change_to_summary(part, tag, name, &before, &after);
+    let merge = |edit: &mut RowEdit| {
+        edit.row.supersede(is_gone);
+        edit.row.has_site_versions = true;
+        for version in new {
+            // The cache keeps the cell of a head row, but copies the bytes of an element.
+            let version = match element {
+                None => version.detached_from_receive_buffer(),
+                Some(_) => version.clone(),
+            };
+            Arc::make_mut(&mut edit.row.cell).insert(version);
+        }
+    };
+    match element {
+        None => merge(&mut draft.rows.edit(head_at, &mut draft.scope)),
+        Some(element) => {
+            let ((), former) = draft.rows.edit_element(element, &mut draft.scope, merge);
+            draft.rows.key_mut(head_at).has_site_elements = true;
+            draft.rows.count_change(element, former);
+        }
     }
     Ok(())
 }

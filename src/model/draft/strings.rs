@@ -17,10 +17,10 @@ impl Draft<'_> {
     pub fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
         self.has_read = true;
         let now = self.now();
-        if self.load_head_row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
+        if self.load_key(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
-        let row = self.load_head_row(key)?;
+        let row = &self.load_key(key)?.row;
         Ok(VisibleRow::of(&row.cell, now).map(|visible| visible.resolved_value()))
     }
 
@@ -60,7 +60,7 @@ impl Draft<'_> {
             return Ok(edited.clone());
         }
         let now = self.now();
-        let row = self.load_head_row(key)?;
+        let row = &self.load_key(key)?.row;
         let winner = VisibleRow::of(&row.cell, now).and_then(|visible| visible.winning_sibling());
         // Replicate the edit as a patch only if `old` is a committed version, which other replicas also store. An uncommitted
         // value or a counter's computed total must be written in full.

@@ -1,16 +1,14 @@
 //! Computes and checks the dots that a change adds to rows and removes from them.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
+use smallvec::SmallVec;
 
-use super::{GainedDots, RowUpdate};
+use super::{GainedDots, KeyUpdate};
 use crate::region::RegionState;
 use crate::sync::in_flight::ActiveAntiEntropyPulls;
 use redynamo_base::id::Region;
 use redynamo_base::invariant::check;
-use redynamo_base::kind::RowTag;
-use redynamo_causality::{Cell, Clock, Dot, RowChange};
+use redynamo_causality::{Cell, CellRef, Clock, Dot, RowChange};
 use redynamo_model::RowKey;
 use redynamo_model::summarize::added_tombstone_union;
 
@@ -19,7 +17,7 @@ use redynamo_model::summarize::added_tombstone_union;
 pub(super) fn assert_dots_match_rows(
     state: &RegionState,
     region: Region,
-    updates: &[RowUpdate],
+    updates: &[KeyUpdate],
     gained: &[Dot],
 ) {
     for dot in gained {
@@ -30,7 +28,7 @@ pub(super) fn assert_dots_match_rows(
     }
     let mut gained = GainedDots::from(gained);
     gained.sort_unstable();
-    for RowUpdate { before, after, .. } in updates {
+    for (before, after) in updates.iter().flat_map(KeyUpdate::cells) {
         for dot in after.dots().filter(|dot| !before.contains_dot(*dot)) {
             check!(
                 gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
@@ -57,40 +55,33 @@ pub(super) fn head_rows_first(
 /// Tells the running pulls which versions these updates delete, or they would restore them as missed. See rule 1 (clock join).
 pub(super) fn record_deletions(
     pulls: &mut ActiveAntiEntropyPulls,
-    updates: &[RowUpdate],
+    updates: &[KeyUpdate],
     gained: &[Dot],
 ) {
     pulls.record_superseded(&superseded_dots(updates, gained));
-    for head in updates.iter().filter(|it| it.tag == RowTag::HEAD) {
-        if let Some(tombstone) = added_tombstone_union(&head.before, &head.after) {
-            pulls.record_key_tombstone(&head.row, &tombstone);
+    for key in updates {
+        if let Some(tombstone) = added_tombstone_union(&key.before, &key.after) {
+            pulls.record_key_tombstone(&key.head, &tombstone);
         }
     }
 }
 
-/// Up to this many rows are searched linearly instead of through a set.
-const LINEAR_SEARCH_MAX_ROWS: usize = 4;
-
 /// Returns the dots that these updates remove from their rows, and the dots that were superseded before they arrived.
-fn superseded_dots(updates: &[RowUpdate], gained: &[Dot]) -> Clock {
-    // Avoid building a set for few rows: anti-entropy calls this once for every row.
-    let many: BTreeSet<Dot> = match updates.len() {
-        0..=LINEAR_SEARCH_MAX_ROWS => BTreeSet::new(),
-        _ => updates.iter().flat_map(|it| it.after.dots()).collect(),
-    };
-    let stays = |dot: &Dot| match updates.len() {
-        0..=LINEAR_SEARCH_MAX_ROWS => updates.iter().any(|it| it.after.contains_dot(*dot)),
-        _ => many.contains(dot),
-    };
-    let before = updates.iter().flat_map(|it| it.before.dots());
+fn superseded_dots(updates: &[KeyUpdate], gained: &[Dot]) -> Clock {
+    let cells = || updates.iter().flat_map(KeyUpdate::cells);
+    let mut staying = SmallVec::<Dot, 4>::from_iter(cells().flat_map(|(_, after)| after.dots()));
+    staying.sort_unstable();
+    let before = cells().flat_map(|(before, _)| before.dots());
     let all = before.chain(gained.iter().copied());
-    all.filter(|dot| !stays(dot)).collect()
+    all.filter(|dot| staying.binary_search(dot).is_err())
+        .collect()
 }
 
 /// Applies `change` to a row's versions, or returns `None` if they stay the same. `tombstoned_dots` holds the dots that range tombstones
 /// hide. Dots that are new to the region are appended to `gained`.
+#[inline]
 pub(super) fn apply_row_change(
-    before: &Cell,
+    before: CellRef,
     state: &RegionState,
     tombstoned_dots: Option<&Clock>,
     gained: &mut GainedDots,
@@ -101,27 +92,21 @@ pub(super) fn apply_row_change(
     let known = state.known_dots(tombstoned_dots);
     // Check for duplicates only among the dots that this row adds to `gained`. A dot belongs to one row, and searching those of
     // all rows would take quadratic time.
-    let mut after = None;
     let from = gained.len();
     // A transaction supersedes a dot for each time that it writes the row.
     let mut superseded = change.superseded.clone();
     superseded.sort_unstable();
     superseded.dedup();
-    for dot in superseded {
-        if before.contains_dot(dot) {
-            after.get_or_insert_with(|| before.clone()).remove(dot);
-        }
-        if !known.clock.contains(dot) {
-            gained.push(dot);
-        }
-    }
+    let mut after = before.without(|dot| superseded.binary_search(&dot).is_ok());
+    superseded.retain(|dot| !known.clock.contains(*dot));
+    gained.extend(superseded);
     for version in &change.new {
         if gained[from..].contains(&version.dot) || known.clock.contains(version.dot) {
             continue;
         }
         if !known.tombstone_covers(version.dot) {
             after
-                .get_or_insert_with(|| before.clone())
+                .get_or_insert_with(|| before.to_cell())
                 .insert(if is_head {
                     version.detached_from_receive_buffer()
                 } else {

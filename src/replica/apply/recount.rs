@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::RowWriter;
-use crate::region::{RegionState, merkle_hash_change, merkle_leaf_of};
+use crate::region::{RegionState, merkle_leaf_of};
+use crate::row_hashes::merkle_hash_change;
 use redynamo_base::id::Region;
 use redynamo_causality::Cell;
 use redynamo_model::{Fault, RowKey, RowSource, reindex};
@@ -62,8 +63,6 @@ impl RowWriter<'_> {
         cell: &Cell,
     ) {
         self.add_head_to_derived_state(state, row, cell);
-        state
-            .size
-            .account_for_element_change(row, &Cell::default(), cell);
+        state.size.account_for_element(row, cell);
     }
 }

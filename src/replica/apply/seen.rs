@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::RowWriter;
+use super::{KeyUpdate, RowWriter};
 use crate::cache::row_cache::copy_and_decode_cell;
 use crate::region::RegionState;
 use crate::{AcceptedWrites, Commit, Replica};
@@ -20,7 +20,7 @@ use redynamo_base::kind::RowTag;
 use redynamo_causality::counter::{cancelled_by_replacing, cancelled_by_versions};
 use redynamo_causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
 use redynamo_model::draft::{eager_counter_delete_max_rows, range_deletion_has_final_total};
-use redynamo_model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
+use redynamo_model::{Delta, Draft, Fault, RowKey, RowSource};
 use redynamo_storage::Space;
 
 /// The keys and new contents of the rows that record the totals of a deleted collection's counters.
@@ -93,15 +93,17 @@ impl Replica {
 }
 
 impl RowWriter<'_> {
-    /// Returns unreplicated rows that save other actors' counter totals from the `touched` elements that a range tombstone
-    /// deleted. The totals later distinguish deleted increments from concurrent ones. `before` and `after` are the key's head row
-    /// before and after the change.
+    /// Returns unreplicated rows that save other actors' counter totals from the edited elements that a range tombstone
+    /// deleted. The totals later distinguish deleted increments from concurrent ones.
     pub(crate) fn build_deleted_counter_total_rows(
         &self,
         state: &RegionState,
-        head: &Bytes,
-        (before, after): (&Cell, &Cell),
-        touched: &[TouchedRow],
+        key @ KeyUpdate {
+            head,
+            before,
+            after,
+            ..
+        }: &KeyUpdate,
         summary: &mut KeySummary,
     ) -> Result<Rows, Fault> {
         let is_own = |dot: Dot| state.actor == Some(dot.actor);
@@ -121,7 +123,8 @@ impl RowWriter<'_> {
             return Ok(Rows::new());
         };
         let mut rows = Rows::new();
-        for TouchedRow { tag, row, .. } in touched {
+        for edit in key.edits() {
+            let row = &edit.row_key(head);
             let stored = self
                 .reader
                 .locked_region_rows(state)
@@ -134,7 +137,7 @@ impl RowWriter<'_> {
             seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
             seen.retain(|share| !range_deletion_has_final_total(after, &stored, share));
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
-                let place = counter_totals_row_key(head, *tag, row);
+                let place = counter_totals_row_key(head, edit.tag, row);
                 let saved = self
                     .reader
                     .locked_region_rows(state)

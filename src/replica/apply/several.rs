@@ -6,9 +6,8 @@ use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_BYTES, STAGED_MI
 use crate::pages::PageChanges;
 use crate::region::RegionState;
 use redynamo_base::id::{Db, Region};
-use redynamo_model::Fault;
-use redynamo_model::draft::RegionChanges;
-use redynamo_model::intent::site_dots_of;
+use redynamo_model::changed_keys::site_dots_of;
+use redynamo_model::{Fault, RegionChanges};
 use redynamo_storage::{Change, CommitTicket};
 
 /// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED_MIN_ROWS`
@@ -70,8 +69,8 @@ impl RowWriter<'_> {
                     .check_may_issue_dots(state.own_actor_dot(counter).actor, counter)?;
             }
             site_dots.extend(site_dots_of(&changed).map(|it| (regions.len(), it)));
-            let (_, updates, gained) =
-                self.draft_to_delta_and_updates(state, region, changed, counter, None)?;
+            let dots = self.new_dots(state, region, counter);
+            let (updates, gained) = self.to_updates(state, region, changed, &dots, false)?;
             let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
             let (rows, row_count) = ready.take_store_changes_and_count();
             changes.extend(rows);

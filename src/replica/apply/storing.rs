@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{EncodedRows, GainedDots, RowWriter, Token};
+use super::{EncodedRows, GainedDots, RowWriter};
 use crate::cache::row_cache::HeadRowToCache;
 use crate::checkpoint::has_blob;
 use crate::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
@@ -18,6 +18,7 @@ use redynamo_base::scratch::carve;
 use redynamo_base::tally::Tallied;
 use redynamo_causality::{Cell, Version};
 use redynamo_model::{Fault, RowKey};
+use redynamo_ring::slot::Token;
 use redynamo_storage::edits::split_element_row;
 use redynamo_storage::{Change, CommitTicket, EditList, EditListWriter, Space, StoreError};
 
@@ -41,7 +42,7 @@ impl RowWriter<'_> {
         (row, old_cell): (&Bytes, Option<&Cell>),
         cell: &mut Arc<Cell>,
     ) -> Result<(), Fault> {
-        let is_large = self.pages.needs_paging(cell);
+        let is_large = self.pages.needs_paging(&**cell);
         if !is_large && (!state.has_pages || !may_be_paged(row)) {
             return Ok(());
         }

@@ -1,30 +1,33 @@
-//! Turns the changed rows of a key into its new head row and one list of edits, with the summary, index rows and rank counts that
+//! Turns the edits of a key into its new head row and the lists for the log and the cache, with the summary, index rows and rank counts that
 //! follow from them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::storing::put_cell_for_storage;
-use super::{RowUpdate, RowUpdates, RowWriter};
+use super::{KeyUpdate, KeyUpdates, RowWriter};
 use crate::cache::ranks::{RankUpdates, rank_updates_for_moved_row};
-use crate::cache::row_cache::without_tombstoned_versions;
 use crate::data_size::DataSize;
 use crate::pages::PageChanges;
-use crate::region::{RegionState, makes_siblings, row_hash};
+use crate::region::{RegionState, makes_siblings};
+use crate::row_hashes::element_hash;
 use redynamo_base::kind::RowTag;
+use redynamo_base::tally::Tallied;
 use redynamo_base::{limits, metrics};
-use redynamo_causality::{Cell, Clock, KeySummary};
+use redynamo_causality::{Cell, CellRef, Clock, KeySummary};
 use redynamo_model::rank::holds_element;
-use redynamo_model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
-use redynamo_model::{Fault, RowKey, RowSource, TouchedRow, reindex};
-use redynamo_ring::slot::Token;
+use redynamo_model::summarize::{
+    added_tombstone_union, index_cell_of, put_index_element, updated_key_summary,
+};
+use redynamo_model::{ElementEdit, ElementEdits, Fault, RowKey, reindex};
 use redynamo_storage::{EditList, EditListWriter};
 
 /// A list of edits ends once it has this size, so that the cache can evict between two.
 const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
+/// A list that replaces all elements may be longer, because the cache sorts it once and cuts it into blocks.
+const MAX_WHOLE_LIST_BYTES: usize = if cfg!(test) { 900 } else { 1 << 20 };
 
 /// The limit for the names of a key that is removed at once, since they are one record of the log.
 const MAX_DROPPED_NAME_BYTES: usize = 1 << 20;
@@ -43,12 +46,12 @@ pub(super) type EditLists = SmallVec<(usize, EditList), 1>;
 
 thread_local! {
     /// The buffers of a [`KeyEditor`] between two changes.
-    static BUFFERS: std::cell::Cell<(EditListWriter, Vec<u8>)> = std::cell::Cell::default();
+    static BUFFERS: std::cell::Cell<(EditListWriter, [Vec<u8>; 3])> = std::cell::Cell::default();
 }
 
 /// What a change does to the elements of a region's keys.
 #[derive(Default)]
-pub(super) struct ElementEdits {
+pub(super) struct EncodedElements {
     /// At least one list for each key.
     pub(super) lists: EditLists,
     pub(super) edited_rows: usize,
@@ -60,10 +63,12 @@ pub(super) struct ElementEdits {
 
 /// Collects the edits of one key at a time.
 struct KeyEditor<'e> {
-    edits: &'e mut ElementEdits,
+    edits: &'e mut EncodedElements,
     list: EditListWriter,
     /// The encoded cell of the last edit.
     stored: Vec<u8>,
+    /// For the names of an element's former and new index row.
+    index_names: [Vec<u8>; 2],
     /// Whether the key's next list replaces all its elements.
     is_whole: bool,
     /// The size of the removals with which that list begins. They do not count towards its limit, since the store ignores them.
@@ -72,19 +77,36 @@ struct KeyEditor<'e> {
 }
 
 impl KeyEditor<'_> {
-    fn put(&mut self, head: &[u8], row: &[u8], cell: &Cell) {
-        if self.list.size_bytes() >= self.removal_bytes + MAX_LIST_BYTES {
+    #[inline]
+    fn put(&mut self, name: &[u8], cell: CellRef) {
+        let mut stored = std::mem::take(&mut self.stored);
+        stored.clear();
+        match cell {
+            CellRef::Plain(plain) => {
+                Tallied::EncodedRows.add(1);
+                plain.put(&mut stored);
+            }
+            CellRef::Decoded(cell) if !cell.is_empty() => put_cell_for_storage(cell, &mut stored),
+            _ => {}
+        }
+        self.put_stored(name, cell, &stored);
+        self.stored = stored;
+    }
+
+    #[inline]
+    fn put_stored(&mut self, name: &[u8], cell: CellRef, stored: &[u8]) {
+        let limit = if self.is_whole {
+            MAX_WHOLE_LIST_BYTES
+        } else {
+            MAX_LIST_BYTES
+        };
+        if self.list.size_bytes() >= self.removal_bytes + limit {
             self.end_list();
         }
-        self.stored.clear();
-        if !cell.is_empty() {
-            put_cell_for_storage(cell, &mut self.stored);
-        }
-        let name = row.get(head.len().saturating_sub(1)..).unwrap_or_default();
         self.list
-            .push(name, Some(&self.stored[..]).filter(|it| !it.is_empty()));
+            .push(name, Some(stored).filter(|it| !it.is_empty()));
         self.edits.edited_rows += 1;
-        let stamps = cell.versions().iter().map(|it| it.stamp.0);
+        let stamps = cell.writes().map(|(_, stamp)| stamp.0);
         self.latest_stamp = stamps.fold(self.latest_stamp, u64::max);
     }
 
@@ -105,118 +127,67 @@ impl KeyEditor<'_> {
 }
 
 impl RowWriter<'_> {
-    /// Returns the head row of each changed key with its new summary, and adds the changes of its other rows to `edits`.
+    /// Gives each key's head row its new summary, and moves the changes of its other rows to `edits`.
     pub(super) fn edit_keys(
         &self,
         state: &mut RegionState,
-        updates: RowUpdates,
+        mut updates: KeyUpdates,
         pages: &mut PageChanges,
-        edits: &mut ElementEdits,
-    ) -> Result<RowUpdates, Fault> {
-        let (list, stored) = BUFFERS.take();
+        edits: &mut EncodedElements,
+    ) -> Result<KeyUpdates, Fault> {
+        let (list, [stored, index_names @ ..]) = BUFFERS.take();
         let mut editor = KeyEditor {
             edits,
             list,
             stored,
+            index_names,
             is_whole: false,
             removal_bytes: 0,
             latest_stamp: 0,
         };
-        let keys = self.group_by_key(state, updates)?;
-        let mut heads = RowUpdates::with_capacity(keys.len());
-        for key in keys {
-            heads.push(self.edit_key(state, key, pages, &mut editor)?);
+        for key in &mut updates {
+            self.edit_key(state, key, pages, &mut editor)?;
             editor.end_key();
         }
-        BUFFERS.set((editor.list, editor.stored));
-        Ok(heads)
-    }
-
-    fn group_by_key(
-        &self,
-        state: &RegionState,
-        updates: RowUpdates,
-    ) -> Result<SmallVec<KeyUpdate, 1>, Fault> {
-        let (mut keys, count) = (KeyUpdates::default(), updates.len());
-        for update in updates {
-            let key = match keys.get_mut(&update.row) {
-                Some(key) => key,
-                None => {
-                    let (row, head) = match update.tag {
-                        RowTag::HEAD => (update.row.clone(), update.before.clone()),
-                        _ => {
-                            let row = RowKey::head_of(&update.row).unwrap_or_default();
-                            let head = self.reader.locked_region_rows(state).read_row(&row)?;
-                            (row, head)
-                        }
-                    };
-                    // Most changes have one key.
-                    let touched =
-                        SmallVec::with_capacity(if keys.list.is_empty() { count } else { 0 });
-                    keys.add(KeyUpdate {
-                        row,
-                        token: update.token,
-                        before: head.clone(),
-                        after: head,
-                        touched,
-                    })
-                }
-            };
-            match update.tag {
-                RowTag::HEAD => (key.before, key.after) = (update.before, update.after),
-                tag => key.touched.push(TouchedRow {
-                    tag,
-                    row: update.row,
-                    before: update.before,
-                    after: update.after,
-                }),
-            }
-        }
-        Ok(keys.list)
+        let [old, new] = editor.index_names;
+        BUFFERS.set((editor.list, [editor.stored, old, new]));
+        Ok(updates)
     }
 
     fn edit_key(
         &self,
         state: &mut RegionState,
-        key: KeyUpdate,
+        key: &mut KeyUpdate,
         pages: &mut PageChanges,
         editor: &mut KeyEditor,
-    ) -> Result<RowUpdate, Fault> {
+    ) -> Result<(), Fault> {
         let KeyUpdate {
-            row,
-            token,
+            head,
             before,
             after,
-            touched,
-        } = key;
-        let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
-        let clear = added_tombstone_union(&before, &after);
-        let summary = updated_key_summary(&before, &after, &touched, &state.clock, hash);
+            ..
+        } = &*key;
+        let hash = |name: &[u8], cell: CellRef| element_hash(self.hash_seed, head, name, cell);
+        let clear = added_tombstone_union(before, after);
+        let summary = updated_key_summary(before, after, key.edits(), &state.clock, hash);
         let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
             || clear.is_some() && summary.is_some();
         let deletes_all = clear.as_ref().filter(|_| summary.is_some());
         let (mut summary, mut derived) = match summary {
             Some(summary) => (summary, Vec::new()),
             None => {
-                let mut rows = self.reader.locked_region_rows(state);
-                let index =
-                    reindex::index_updates_for_key(&mut rows, &row, clear.as_ref(), &touched)?;
-                (
-                    rows.recompute_summary(&row, &before, &after, &touched)?,
-                    index,
-                )
+                let (mut rows, edits) = (
+                    self.reader.locked_region_rows(state),
+                    key.elements.as_deref(),
+                );
+                let index = reindex::index_updates_for_key(&mut rows, head, clear.as_ref(), edits)?;
+                (rows.recompute_summary(head, before, after, edits)?, index)
             }
         };
         if clear.is_some() {
-            state.ranks.get_mut().remove_counts_of_key(&row);
+            state.ranks.get_mut().remove_counts_of_key(head);
         }
-        derived.extend(self.build_deleted_counter_total_rows(
-            state,
-            &row,
-            (&before, &after),
-            &touched,
-            &mut summary,
-        )?);
+        derived.extend(self.build_deleted_counter_total_rows(state, key, &mut summary)?);
         summary.under = state.under;
 
         let has_hidden = |it: &KeySummary| it.hidden.is_some() || it.remembers;
@@ -224,10 +195,10 @@ impl RowWriter<'_> {
         let is_dropped = deletes_all.is_some_and(|clear| {
             // Large values and the totals of counters need the purge.
             let needs_purge = had_hidden || summary.remembers || state.has_pages;
-            let is_hidden = |it: &TouchedRow| it.after.dots().any(|dot| clear.contains(dot));
+            let is_hidden = |it: ElementEdit| it.after.dots().any(|dot| clear.contains(dot));
             !needs_purge
-                && !touched.iter().any(is_hidden)
-                && self.remove_cached_rows(state, (&row, &before), editor)
+                && !key.edits().any(is_hidden)
+                && self.remove_cached_rows(state, (head, before), editor)
         });
         if is_dropped {
             summary.hidden = None;
@@ -235,54 +206,72 @@ impl RowWriter<'_> {
         let may_hide = had_hidden || has_hidden(&summary);
 
         // The summary counts every row but the hidden ones and those of indexes.
-        let written = touched.iter().filter(|it| !it.after.is_empty()).count();
         let rows: u64 = summary.parts.iter().map(|part| part.rows).sum();
-        let is_whole = is_dropped || !may_hide && !touched.is_empty() && rows == written as u64;
+        let writes_all = |edits: &ElementEdits| {
+            edits.len() as u64 >= rows && edits.count_written() as u64 == rows
+        };
+        let is_whole = is_dropped || !may_hide && key.elements.as_deref().is_some_and(writes_all);
         editor.is_whole = is_whole;
-        for (other, mut cell) in derived {
-            self.store_large_values(state, pages, (&other, None), &mut cell)?;
-            editor.put(&row, &other, &cell);
+        for (row, cell) in derived {
+            self.put_with_large_values(state, (head, &row), cell, pages, editor)?;
         }
-        let stored = if may_hide {
-            let rows = Vec::from_iter(touched.iter().map(|it| &it.row));
+        let with_hidden = if may_hide {
+            let rows = Vec::from_iter(key.edits().map(|it| it.row_key(head)));
             self.reader
                 .locked_region_rows(state)
                 .read_all_including_tombstoned(&rows)?
         } else {
-            vec![Cell::shared_empty(); if is_dropped { touched.len() } else { 0 }]
+            Vec::new()
         };
-        for (at, touched) in touched.into_iter().enumerate() {
-            let stored = stored.get(at).unwrap_or(&touched.before);
-            editor
-                .edits
-                .growth
-                .account_for_element_change(&touched.row, stored, &touched.after);
+        for (at, edit) in key.edits().enumerate() {
+            let shown = if is_dropped {
+                CellRef::Empty
+            } else {
+                edit.before
+            };
+            let stored = with_hidden.get(at).map_or(shown, CellRef::from);
+            let row = (edit.tag, head.len() + edit.element().len());
+            (editor.edits.growth).account_for_element_change(row, stored, edit.after);
             self.edit_index_row(
                 state,
-                (&row, &touched),
+                (head, &edit),
                 (clear.as_ref(), is_whole),
                 pages,
                 editor,
             )?;
-            if let Some(kind) = touched
-                .tag
-                .kind()
-                .filter(|_| makes_siblings(&touched.before, &touched.after))
+            if let Some((kind, after)) = edit.tag.kind().zip(edit.after.decoded())
+                && makes_siblings(edit.before, after)
             {
                 metrics::siblings_made(kind);
             }
-            let mut after = touched.after;
-            self.store_large_values(state, pages, (&touched.row, None), &mut after)?;
-            editor.put(&row, &touched.row, &after);
+            let may_free_pages = state.has_pages && stored.decoded().is_some();
+            if may_free_pages || self.pages.needs_paging(edit.after) {
+                let (row, after) = (edit.row_key(head), Arc::new(edit.after.to_cell()));
+                self.put_with_large_values(state, (head, &row), after, pages, editor)?;
+            } else if let Some(stored) = edit.stored {
+                Tallied::EncodedRows.add(1);
+                editor.put_stored(edit.name, edit.after, stored);
+            } else {
+                editor.put(edit.name, edit.after);
+            }
         }
-        Ok(RowUpdate {
-            after: Arc::new(after.with_summary(summary)),
-            row,
-            token,
-            tag: RowTag::HEAD,
-            before,
-            starts_empty,
-        })
+        key.after = Arc::new(after.with_summary(summary));
+        (key.elements, key.starts_empty) = (None, starts_empty);
+        Ok(())
+    }
+
+    fn put_with_large_values(
+        &self,
+        state: &mut RegionState,
+        (head, row): (&Bytes, &Bytes),
+        mut cell: Arc<Cell>,
+        pages: &mut PageChanges,
+        editor: &mut KeyEditor,
+    ) -> Result<(), Fault> {
+        self.store_large_values(state, pages, (row, None), &mut cell)?;
+        let name = row.get(head.len().saturating_sub(1)..).unwrap_or_default();
+        editor.put(name, (&cell).into());
+        Ok(())
     }
 
     /// Begins a key's list with the removal of all its rows, if the cache can name them. A deleted key then needs no purge, which
@@ -319,89 +308,63 @@ impl RowWriter<'_> {
 
     /// Moves the index row of an element, and notes how the element and that row change the ranks. `clear` is the range tombstone
     /// that the change adds. A whole list repeats even an index row that stays.
+    #[inline]
     fn edit_index_row(
         &self,
         state: &mut RegionState,
-        (
-            head,
-            TouchedRow {
-                tag,
-                row,
-                before,
-                after,
-            },
-        ): (&Bytes, &TouchedRow),
+        (head, edit): (&Bytes, &ElementEdit),
         (clear, is_whole): (Option<&Clock>, bool),
         pages: &mut PageChanges,
         editor: &mut KeyEditor,
     ) -> Result<(), Fault> {
-        let shown = clear.map(|_| without_tombstoned_versions(after.clone(), clear));
-        let old = index_row_of(head, *tag, row, before);
-        let new = index_row_of(head, *tag, row, shown.as_ref().unwrap_or(after));
-        if !state.ranks.get_mut().is_empty() {
-            let moved = &mut editor.edits.moved;
-            let place = |cell: &Cell| holds_element(cell).then(|| row.clone());
-            moved.extend(rank_updates_for_moved_row(place(before), place(after)));
-            let place = |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
-            moved.extend(rank_updates_for_moved_row(place(&old), place(&new)));
+        let has_ranks = !state.ranks.get_mut().is_empty();
+        if has_ranks && holds_element(edit.before) != holds_element(edit.after) {
+            let place = |cell| holds_element(cell).then(|| edit.row_key(head));
+            let moved = rank_updates_for_moved_row(place(edit.before), place(edit.after));
+            editor.edits.moved.extend(moved);
         }
-        if old == new && !is_whole {
+        let left = clear.and_then(|clear| edit.after.without(|dot| clear.contains(dot)));
+        let shown = left.as_ref().map_or(edit.after, CellRef::from);
+        let [old_name, new_name] = &mut editor.index_names;
+        let old = put_index_name(edit, edit.before, old_name);
+        let new = put_index_name(edit, shown, new_name);
+        let Some(index) = old.or(new) else {
             return Ok(());
+        };
+        let [old_name, new_name] = std::mem::take(&mut editor.index_names);
+        let row_of = |name: &[u8]| RowKey::element(head, index, &name[1..]);
+        let stays = old == new && old_name == new_name;
+        if has_ranks && !stays {
+            let (old, new) = (
+                old.map(|_| row_of(&old_name)),
+                new.map(|_| row_of(&new_name)),
+            );
+            (editor.edits.moved).extend(rank_updates_for_moved_row(old, new));
         }
-        let old = old.map(|(row, _)| (row, Cell::default()));
-        let old = old.filter(|(old, _)| new.as_ref().is_none_or(|(new, _)| old != new));
-        for (row, cell) in old.into_iter().chain(new) {
+        if old.is_some() && !stays {
+            editor.put(&old_name, CellRef::Empty);
+        }
+        if let Some(cell) = new.map(|index| index_cell_of(index, shown))
+            && (is_whole || !stays || cell != index_cell_of(index, edit.before))
+        {
             if self.pages.needs_paging(&cell) {
-                let mut cell = Arc::new(cell);
-                self.store_large_values(state, pages, (&row, None), &mut cell)?;
-                editor.put(head, &row, &cell);
+                let row = row_of(&new_name);
+                self.put_with_large_values(state, (head, &row), Arc::new(cell), pages, editor)?;
             } else {
-                editor.put(head, &row, &cell);
+                editor.put(&new_name, (&cell).into());
             }
         }
+        editor.index_names = [old_name, new_name];
         Ok(())
     }
 }
 
-/// The changes to one key: its head row before and after, and its changed element rows.
-struct KeyUpdate {
-    row: Bytes,
-    token: Token,
-    before: Arc<Cell>,
-    after: Arc<Cell>,
-    touched: SmallVec<TouchedRow, 1>,
-}
-
-/// The keys that a change affects, in order of appearance. There is usually only one.
-#[derive(Default)]
-struct KeyUpdates {
-    list: SmallVec<KeyUpdate, 1>,
-    /// Maps a head row to its index in `list`. Filled only once there are several keys.
-    places: BTreeMap<Bytes, usize>,
-}
-
-impl KeyUpdates {
-    /// Returns the entry for the key that `row` belongs to, if it was already added.
-    fn get_mut(&mut self, row: &Bytes) -> Option<&mut KeyUpdate> {
-        let last = self.list.len().checked_sub(1)?;
-        let at = if RowKey::belongs_to_key(row, &self.list.get(last)?.row) {
-            last
-        } else {
-            *self.places.get(&RowKey::head_of(row)?)?
-        };
-        self.list.get_mut(at)
-    }
-
-    fn add(&mut self, key: KeyUpdate) -> &mut KeyUpdate {
-        if self.list.len() == 1 {
-            self.places
-                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
-        }
-        let at = self.list.len();
-        if at > 0 {
-            self.places.insert(key.row.clone(), at);
-        }
-        self.list.push(key);
-        &mut self.list[at]
-    }
+/// Replaces `name` with that of the index row that an element has with this cell, and returns the row's tag.
+#[inline]
+fn put_index_name(edit: &ElementEdit, cell: CellRef, name: &mut Vec<u8>) -> Option<RowTag> {
+    name.clear();
+    name.push(0);
+    let index = put_index_element(edit.tag, edit.element(), cell, name)?;
+    name[0] = index.byte();
+    Some(index)
 }

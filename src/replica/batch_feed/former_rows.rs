@@ -7,15 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{BatchFeed, FORMER_ROW, FeedEntries, WHOLE_KEY, entries_of};
-use crate::apply::RowUpdate;
+use crate::apply::KeyUpdate;
 use crate::cache::row_cache::copy_and_decode_cell;
 use crate::{Replica, view_of};
 use redynamo_base::id::Region;
-use redynamo_base::kind::RowTag;
 use redynamo_base::sort::set_of;
 use redynamo_model::dirty::DirtyKey;
 use redynamo_model::summarize::added_tombstones;
-use redynamo_model::{Fault, KeySet, RowKey, View};
+use redynamo_model::{ElementEdit, Fault, KeySet, RowKey, View};
 
 /// The changed keys of a region, by head row.
 pub type DirtyKeys = BTreeMap<Bytes, DirtyKey>;
@@ -30,27 +29,32 @@ pub enum DirtyKeysError {
 }
 
 impl FeedEntries {
-    pub(super) fn of_former_elements(updates: &[RowUpdate]) -> FeedEntries {
+    pub(super) fn of_former_elements(updates: &[KeyUpdate]) -> FeedEntries {
         let mut entries = FeedEntries::default();
-        for update in updates.iter().filter(|it| it.changes_versions()) {
-            let RowUpdate { row, before, .. } = update;
-            if update.tag == RowTag::HEAD {
-                if added_tombstones(before, &update.after).next().is_some() {
-                    entries.push(WHOLE_KEY, row, |_| {});
+        for key in updates {
+            if added_tombstones(&key.before, &key.after).next().is_some() {
+                entries.push(WHOLE_KEY, &key.head, |_| {});
+            }
+            for edit in key.edits().filter(ElementEdit::changes_versions) {
+                if edit.before.has_value_above(usize::MAX) {
+                    // The pages of the former value are freed before it could be compared.
+                    entries.push(WHOLE_KEY, &key.head, |_| {});
+                } else {
+                    entries.push_named(FORMER_ROW, (&key.head, edit.name), |out| {
+                        edit.before.put(out)
+                    });
                 }
-            } else if !before.has_large_value() {
-                entries.push(FORMER_ROW, row, |out| before.put(out));
-            } else if let Some(head) = RowKey::head_of(row) {
-                // The pages of the former value are freed before it could be compared.
-                entries.push(WHOLE_KEY, &head, |_| {});
             }
         }
         entries
     }
 
     /// Adds the head rows of all changed keys.
-    pub(super) fn add_former_heads(&mut self, heads: &[RowUpdate]) {
-        for RowUpdate { row, before, .. } in heads {
+    pub(super) fn add_former_heads(&mut self, heads: &[KeyUpdate]) {
+        for KeyUpdate {
+            head: row, before, ..
+        } in heads
+        {
             match DirtyKey::new(before) {
                 DirtyKey::Whole => self.push(WHOLE_KEY, row, |_| {}),
                 DirtyKey::Rows { .. } => self.push(FORMER_ROW, row, |out| before.put_stored(out)),

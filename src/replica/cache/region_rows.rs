@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use self::ranges::RangeScan;
 use super::elements::CachedRows;
@@ -16,19 +17,20 @@ use super::row_cache::{
 };
 use crate::long_work::{LongWorkRegistry, ROW_BYTES};
 use crate::pages::LargeValueStore;
-use crate::region::{RegionState, row_hash};
+use crate::region::RegionState;
+use crate::row_hashes::row_hash;
 use redynamo_base::id::Db;
-use redynamo_base::kind::Kind;
+use redynamo_base::kind::{Kind, RowTag};
 use redynamo_base::memory::Budget;
 use redynamo_base::sort::set_of;
 use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::text::PagedString;
-use redynamo_causality::{Cell, Clock, KeySummary, KindSummary, StringData};
+use redynamo_causality::{Cell, CellRef, Clock, KeySummary, KindSummary, StringData};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::key_reader::RowPage;
 use redynamo_model::view::{KeyUsage, KeyedCellIter, StoredRowVisitor};
 use redynamo_model::{
-    Fault, PeekedCell, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
+    ElementEdits, Fault, PeekedCell, ReadText, RowKey, RowSource, SizeThresholds, rank, summarize,
 };
 use redynamo_storage::Store;
 
@@ -149,8 +151,44 @@ impl RowSource for RegionRows<'_> {
         Ok(without_tombstoned_versions(cell, self.state.clear.as_ref()))
     }
 
-    fn read_row_of_key_without_elements(&mut self, _: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.meter_rows_read(1).map(|()| Cell::shared_empty())
+    #[inline]
+    fn read_element(
+        &mut self,
+        (head, has_elements): (&Bytes, bool),
+        (tag, element): (RowTag, &[u8]),
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Arc<Cell>>, Fault> {
+        if !has_elements {
+            return self.meter_rows_read(1).map(|()| None);
+        }
+        self.state.check_reservation_allows_row(head)?;
+        let mut name = SmallVec::<u8, 64>::from([tag.byte()]);
+        name.extend(element);
+        let copy_if_plain = |head: &Cell, rows: &CachedRows| {
+            let stored = rows.get(&name)?;
+            let of_key = head.tombstoned_dots();
+            let is_hidden = |dot| {
+                of_key
+                    .as_deref()
+                    .iter()
+                    .chain(&self.state.clear.as_ref())
+                    .any(|it| it.contains(dot))
+            };
+            let is_shown = !CellRef::read(stored)?.dots().any(is_hidden);
+            out.extend_from_slice(if is_shown { stored } else { &[] });
+            Some(())
+        };
+        if (self
+            .cache
+            .with_cached_head_and_elements(head, copy_if_plain))
+        .is_none()
+        {
+            return self
+                .read_row(&RowKey::element(head, tag, element))
+                .map(Some);
+        }
+        self.cache.count_hit();
+        self.meter_rows_read(1).map(|()| None)
     }
 
     #[inline]
@@ -319,7 +357,7 @@ impl RegionRows<'_> {
                 ..summary.clone()
             }
         } else {
-            self.recompute_summary(row, &head, &head, &[])?
+            self.recompute_summary(row, &head, &head, None)?
         };
         sound.under = self.state.under;
         Arc::make_mut(&mut head).set_summary(Some(Box::new(sound)));
@@ -327,13 +365,13 @@ impl RegionRows<'_> {
     }
 
     /// Recomputes a key's summary by scanning its rows. The result includes the change being applied, which turns the head row
-    /// from `before` into `after` and modifies the `touched` rows.
+    /// from `before` into `after` and has these `edits`.
     pub(crate) fn recompute_summary(
         &self,
         row: &Bytes,
         before: &Cell,
         after: &Cell,
-        touched: &[TouchedRow],
+        edits: Option<&ElementEdits>,
     ) -> Result<KeySummary, Fault> {
         let mut fresh = Clock::new();
         summarize::added_tombstones(before, after).for_each(|clear| fresh.join(clear));
@@ -348,7 +386,8 @@ impl RegionRows<'_> {
         let end = RowKey::key_upper_bound(row);
         // Collect the changed row keys in a set for fast lookup. A change may touch every row of the key, so a linear search
         // would take quadratic time.
-        let changes = set_of(touched.iter().map(|touched| &touched.row));
+        let edits = edits.into_iter().flat_map(ElementEdits::iter);
+        let changes = set_of(edits.clone().map(|edit| edit.row_key(row)));
         loop {
             let (rows, next) =
                 self.read_stored_range(&RangeScan::new(&from, &end, false), RECOUNT_BATCH_ROWS)?;
@@ -359,7 +398,7 @@ impl RegionRows<'_> {
             let Some(next) = next else { break };
             from = next;
         }
-        touched.iter().for_each(|it| count(&it.row, &it.after));
+        edits.for_each(|it| count(&it.row_key(row), &Arc::new(it.after.to_cell())));
         Ok(summary)
     }
 }

@@ -37,7 +37,7 @@ use redynamo_base::metrics::COUNTS_ANYTHING;
 use redynamo_base::scratch;
 use redynamo_base::tally::Tallied;
 use redynamo_base::type_settings::TypeSettings;
-use redynamo_causality::{Cell, Clock, StringData};
+use redynamo_causality::{Cell, CellRef, Clock, PlainCell, StringData};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::{Fault, PeekedCell, RowKey};
 use redynamo_storage::{CommitTicket, Committer, EditList, Space, Store};
@@ -545,9 +545,8 @@ pub(super) fn read_encoded_cell_or_empty(store: &dyn Store, row: &[u8]) -> Resul
 /// Decodes a cached cell for use within one command. Empty input yields a blank cell.
 #[inline]
 pub(crate) fn decode_into_scratch(stored: &[u8]) -> Result<Cell, Fault> {
-    match Cell::read_single_value(stored, scratch::copy) {
-        Some(cell) => Ok(cell),
-        None if stored.is_empty() => Ok(Cell::default()),
+    match CellRef::read(stored) {
+        Some(cell) => Ok(cell.to_cell()),
         None => decode_stored_cell(scratch::copy(stored)),
     }
 }
@@ -557,7 +556,7 @@ pub(crate) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
     if stored.is_empty() {
         return Ok(Arc::default());
     }
-    let plain = Cell::read_single_value(&stored, |value| stored.slice_ref(value));
+    let plain = PlainCell::read(&stored).map(|it| it.to_cell(|value| stored.slice_ref(value)));
     plain
         .map_or_else(|| decode_stored_cell(stored), Ok)
         .map(Arc::new)

@@ -312,6 +312,10 @@ impl Drop for PreparedBlob {
 
 /// Returns whether a row can hold a client's large value. All other rows are small, and never have pages.
 pub(super) fn may_be_paged(row: &[u8]) -> bool {
+    RowKey::tag_and_element(row).is_some_and(|(tag, _)| may_have_pages(tag))
+}
+
+pub(super) fn may_have_pages(tag: RowTag) -> bool {
     let holders = [
         RowTag::HEAD,
         Kind::Hash.tag(),
@@ -319,7 +323,7 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
         Kind::Stream.tag(),
         Kind::Json.tag(),
     ];
-    RowKey::tag_and_element(row).is_some_and(|(tag, _)| holders.contains(&tag))
+    holders.contains(&tag)
 }
 
 /// Returns a buffer's address and length, which identify it for as long as it is alive.

@@ -11,7 +11,7 @@ use super::layout::{
 };
 use super::{LargeValueStore, may_be_paged};
 use redynamo_causality::text::{Extent, LargeString, PagedString, Patch, copy_overlap};
-use redynamo_causality::{Cell, Dot, StringData};
+use redynamo_causality::{Cell, CellRef, Dot, StringData};
 use redynamo_model::Fault;
 use redynamo_model::text::load_without_memory_budget;
 use redynamo_storage::{Change, Damage, Space};
@@ -75,10 +75,8 @@ struct PageWriter<'a> {
 impl LargeValueStore {
     /// Returns whether a cell has a large value, which [`LargeValueStore::move_large_values_to_pages`] must process.
     #[inline]
-    pub(crate) fn needs_paging(&self, cell: &Cell) -> bool {
-        let is_large =
-            |text: &StringData| text.as_large().is_some() || text.len() > self.sizes.paged;
-        cell.value_data().any(is_large)
+    pub(crate) fn needs_paging<'c>(&self, cell: impl Into<CellRef<'c>>) -> bool {
+        cell.into().has_value_above(self.sizes.paged)
     }
 
     /// Moves the large values of `cell` into pages. `stored` is the row's current cell, including hidden versions. A surviving

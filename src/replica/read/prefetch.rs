@@ -61,7 +61,11 @@ impl RowReader<'_> {
 
     /// Prefetches the first row of each delta that is about to be applied.
     pub fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
-        let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
+        self.prefetch_rows(deltas.filter_map(|it| Some((it.region.db, &it.rows.first()?.0))));
+    }
+
+    /// Prefetches the keys of rows that are about to be written.
+    pub fn prefetch_rows<'r>(&self, rows: impl Iterator<Item = (Db, &'r Bytes)> + Clone) {
         let hashes = rows
             .clone()
             .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::collection_prefix(row)?)));

@@ -13,13 +13,14 @@ use crate::long_work::{InterruptReason, ROW_BYTES, RegionAccess, WorkMeter};
 use crate::region::RegionState;
 use crate::{AccessRequest, ExpectedDuration};
 use redynamo_base::id::{Db, Region};
+use redynamo_base::kind::RowTag;
 use redynamo_base::memory::Budget;
 use redynamo_base::rng::Rng;
 use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::text::PagedString;
 use redynamo_causality::{Cell, Clock, Moment, StringData};
+use redynamo_model::RegionChanges;
 use redynamo_model::compact::CompactLimits;
-use redynamo_model::draft::RegionChanges;
 use redynamo_model::intent::KeyId;
 use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
 use redynamo_model::key_reader::{PAGE_ROWS, RowPage};
@@ -219,10 +220,15 @@ impl RowSource for HeldRegions<'_> {
         self.rows_of_region_containing(row)?.read_row(row)
     }
 
-    fn read_row_of_key_without_elements(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_element(
+        &mut self,
+        head: (&Bytes, bool),
+        name: (RowTag, &[u8]),
+        stored: &mut Vec<u8>,
+    ) -> Result<Option<Arc<Cell>>, Fault> {
         self.add_processed_rows(1)?;
-        self.rows_of_region_containing(row)?
-            .read_row_of_key_without_elements(row)
+        self.rows_of_region_containing(head.0)?
+            .read_element(head, name, stored)
     }
 
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {

@@ -10,18 +10,19 @@ use crate::cache::region_rows::RegionRows;
 use crate::region::RegionState;
 use redynamo_base::id::{ActorId, Region};
 use redynamo_causality::{Dot, Moment};
-use redynamo_model::intent::{DotSource, KeyId, build_region_delta, ensure_changes_have_dot};
-use redynamo_model::{Delta, Draft, Fault, KeySet};
+use redynamo_model::changed_keys::ensure_changes_have_dot;
+use redynamo_model::intent::{DotSource, KeyId};
+use redynamo_model::{Draft, Fault, KeySet, PartChanges};
 
 impl StepEvaluator<'_> {
     /// Evaluates `change` in a draft without applying the result, and adds the accessed keys to `accessed_keys`. Returns the result of
-    /// `change` and, if it wrote anything, each locked region's last issued dot and delta. `change` may be called more than once.
-    pub fn evaluate_step_to_deltas<T, E: From<Fault>>(
+    /// `change` and, if it wrote anything, the changes in each locked region. `change` may be called more than once.
+    pub fn evaluate_step_to_parts<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         accessed_keys: &RefCell<Vec<KeyId>>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
-    ) -> Result<(T, Vec<(Dot, Delta)>), E> {
+    ) -> Result<(T, Vec<PartChanges>), E> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
         self.with_regions_held(scope, Some(accessed_keys), |held| {
             loop {
@@ -39,18 +40,19 @@ impl StepEvaluator<'_> {
                 if !held.try_claim_dots(&changes) {
                     continue;
                 }
-                let mut deltas = Vec::with_capacity(changes.len());
-                for ((region, state), (changed, counter)) in
-                    held.states.iter_mut().zip(changes.values())
+                let mut parts = Vec::with_capacity(changes.len());
+                for ((region, state), (keys, counter)) in
+                    held.states.iter_mut().zip(changes.into_values())
                 {
-                    let delta = build_region_delta(
-                        *region,
-                        state.own_actor_dot(state.counter + 1),
-                        changed,
-                    );
-                    deltas.push((self.issue_dots_up_to(state, *counter)?, delta));
+                    let counters = state.counter + 1..=counter;
+                    parts.push(PartChanges {
+                        region: *region,
+                        actor: self.issue_dots_up_to(state, counter)?.actor,
+                        counters,
+                        keys,
+                    });
                 }
-                return Ok((answer, deltas));
+                return Ok((answer, parts));
             }
         })
     }

@@ -1,4 +1,4 @@
-//! Edits of a collection's rows that keep its key summary current, and the ways to clear a collection.
+//! Edits of many of a collection's rows, and the ways to clear a collection.
 
 use super::*;
 use crate::draft::collections::kind_summary_mut;
@@ -6,7 +6,6 @@ use crate::key_reader::{ExportedElement, HeadWithSummaries, PAGE_ROWS};
 use crate::summarize::apply_row_change_to_summary;
 use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_base::limits;
-use redynamo_base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use redynamo_causality::{Clock, KindSummary};
 
 /// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
@@ -26,7 +25,12 @@ impl RowEditor<'_> {
         exported_elements: Vec<ExportedElement>,
     ) -> Result<(), Fault> {
         for ExportedElement { tag, name, image } in exported_elements {
-            self.change_element(key, tag, &name, |edit| edit.put_visible_values(&image))?;
+            let target = self.open_element(key, tag, &name)?;
+            let (value, deadline) = &image.winner;
+            let is_plain = image.siblings.is_empty() && *deadline == Deadline::Never;
+            if !is_plain || self.try_set_plain(&target, value, false).is_none() {
+                self.change_cell(&target, |edit| edit.put_visible_values(&image));
+            }
         }
         Ok(())
     }
@@ -46,74 +50,6 @@ impl RowEditor<'_> {
                 edit.write(Payload::Value(Value::without_expiry(data)));
             }
         })
-    }
-
-    /// Runs `change` on the row of an element.
-    pub(in crate::draft) fn change_element<T>(
-        &mut self,
-        key: &[u8],
-        tag: RowTag,
-        name: &[u8],
-        change: impl FnOnce(&mut RowEdit) -> T,
-    ) -> Result<T, Fault> {
-        let head_at = self.find_or_load_head(key)?;
-        let head = &self.set.rows[head_at].key;
-        let row = long_member::element_row_key(head, tag, name);
-        let long = long_member::member_if_long(head, tag, name);
-        let is_refused = |member: &[u8]| member.len() > MAX_SCORED_MEMBER_BYTES;
-        if row.len() > MAX_ROW_KEY_BYTES || long.is_some_and(is_refused) {
-            return Err(Fault::LongName);
-        }
-        self.change_row(head_at, tag, row, |edit| {
-            let changed = change(edit);
-            if let Some(member) = long {
-                long_member::restore_member_in_score_cell(
-                    Arc::make_mut(&mut edit.row.cell),
-                    member,
-                );
-            }
-            changed
-        })
-    }
-
-    /// Runs `change` on a row of the key whose head row is at `head_index`.
-    pub(in crate::draft) fn change_row<T>(
-        &mut self,
-        head_index: usize,
-        tag: RowTag,
-        row: Bytes,
-        change: impl FnOnce(&mut RowEdit) -> T,
-    ) -> Result<T, Fault> {
-        *self.has_read = true;
-        self.set.collections_mut(head_index);
-        self.set.rows[head_index].more = true;
-        let head = self.set.rows[head_index].cell.versions();
-        let ends = expiry::key_level_deadline(head);
-        let past = ends.expiry_cutoff_ms_if_passed(head, self.scope.context().moment.now);
-        let at = self.find_or_load_element(head_index, row)?;
-        let before = self.set.rows[at].cell.clone();
-        let mut edit = self.set.edit(at, self.scope);
-        match past {
-            Some(until) => edit.remove_versions_written_up_to(until),
-            None => edit.key_ends = ends,
-        }
-        let changed = change(&mut edit);
-        // A version that had to be stamped after the element's own deadline expires only through an expiry with that stamp.
-        if past.is_some() && edit.deadline() < Deadline::At(edit.earliest.ms()) {
-            edit.set_deadline(edit.deadline(), None);
-        }
-        let adds = |it: &Version| !it.payload.is_tombstone() && !before.contains_dot(it.dot);
-        if edit.context.expects_merge() && past.is_none() && edit.row.versions().any(adds) {
-            self.set.edit(head_index, self.scope).secure_deadline(ends);
-        }
-        if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_index, at])
-            && let Some(collections) = &mut head.collections
-            && let Some((kind, (_, name))) = tag.kind().zip(RowKey::tag_and_element(&row.key))
-        {
-            let part = kind_summary_mut(&mut collections.parts, kind);
-            apply_row_change_to_summary(part, tag, name, &before, &row.cell);
-        }
-        Ok(changed)
     }
 
     /// Deletes the element versions that the client's `context` covers.
@@ -145,25 +81,24 @@ impl RowEditor<'_> {
         kind: Option<Kind>,
         clock: &Clock,
     ) -> Result<(), Fault> {
-        self.change_each_row(key, |tag, cell| {
-            let wanted = kind.is_none() || tag.kind() == kind;
-            let named = wanted && cell.dots().any(|dot| clock.contains(dot));
-            named.then_some(|edit: &mut RowEdit| {
+        let head_at = self.find_or_load_head(key)?;
+        let is_named = |tag: RowTag, cell: CellRef| {
+            (kind.is_none() || tag.kind() == kind) && cell.dots().any(|dot| clock.contains(dot))
+        };
+        for element in self.load_elements_where(head_at, is_named)? {
+            self.change_loaded(element, |edit| {
                 edit.remove_versions_where(|version| clock.contains(version.dot))
-            })
-        })
+            });
+        }
+        Ok(())
     }
 
     /// Removes the tombstones `dots`, which no node may need any more, from a row. The draft must make no other changes.
     pub fn remove_tombstones(&mut self, row: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
-        let at = self.find_or_load_row(row.clone())?;
-        let row = &mut self.set.rows[at];
-        let held = dots
-            .iter()
-            .copied()
-            .filter(|dot| row.cell.contains_dot(*dot));
-        row.supersede_dots(held.collect());
-        Ok(())
+        self.edit_row_uncounted(row, |edit| {
+            let held = dots.iter().filter(|dot| edit.row.cell.contains_dot(**dot));
+            edit.row.supersede_dots(held.copied().collect());
+        })
     }
 
     pub(in crate::draft) fn kind_summaries(&mut self, key: &[u8]) -> Result<KindSummaries, Fault> {
@@ -177,8 +112,8 @@ impl RowEditor<'_> {
         key: &[u8],
     ) -> Result<HeadWithSummaries, Fault> {
         let at = self.find_or_load_head(key)?;
-        let head = &self.set.rows[at];
-        let changed = head.collections.as_ref().map(|it| it.parts.clone());
+        let (head, collections) = (&self.set.keys[at].row, &self.set.keys[at].collections);
+        let changed = collections.as_ref().map(|it| it.parts.clone());
         check!(
             changed.is_some() || head.cell.summary() == head.before.summary(),
             "the summary of an untouched key has changed"
@@ -203,7 +138,7 @@ impl RowEditor<'_> {
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         let is_foreign = |part: &KindSummary| part.may_have_unseen_increments(Some(actor), forgot);
         if by_row || (rows <= eager_counter_delete_max_rows() && parts.iter().any(is_foreign)) {
-            self.delete_rows_one_by_one(key, by_row)?;
+            self.delete_rows_one_by_one(head_at, (actor, forgot), by_row)?;
         }
         if !by_row {
             self.write_range_tombstone(head_at);
@@ -218,12 +153,10 @@ impl RowEditor<'_> {
         head: &Bytes,
         cancelled: &[((RowTag, Bytes), CancelledIncrements)],
     ) -> Result<(), Fault> {
-        let head_at = self.find_or_load_row(head.clone())?;
+        let head_at = self.find_or_load_head_of(head)?;
         for ((tag, row), cancelled) in cancelled {
-            if self.load_if_exists(head_at, row)? {
-                self.change_row(head_at, *tag, row.clone(), |edit| {
-                    edit.subtract_deleted_increments(cancelled)
-                })?;
+            if let Some(element) = self.load_if_exists(head_at, *tag, &RowKey::element_of(row))? {
+                self.change_loaded(element, |edit| edit.subtract_deleted_increments(cancelled));
             }
         }
         Ok(())
@@ -257,69 +190,104 @@ impl RowEditor<'_> {
             self.find_or_load_head(key)?,
             self.scope.context().moment.now,
         );
-        let Some(until) = expiry::elements_expired_up_to_ms(self.set.rows[at].cell.versions(), now)
+        let Some(until) =
+            expiry::elements_expired_up_to_ms(self.set.keys[at].row.cell.versions(), now)
         else {
             return Ok(());
         };
-        // Every edit removes the expired versions of its row.
-        self.change_each_row(key, |_, cell| {
-            let has_expired = cell.versions().iter().any(|it| it.stamp.ms() <= until);
-            has_expired.then_some(|_: &mut RowEdit| ())
-        })
+        let has_expired = |_, cell: CellRef| cell.writes().any(|(_, stamp)| stamp.ms() <= until);
+        for element in self.load_elements_where(at, has_expired)? {
+            // Every edit removes the expired versions of its row.
+            self.change_loaded(element, |_| ());
+        }
+        Ok(())
     }
 
-    /// Applies the edit that `edit_for_row` returns to each element and metadata row of a key. Visits the draft's rows first,
-    /// then the stored rows page by page.
-    fn change_each_row<C: FnOnce(&mut RowEdit)>(
+    /// Loads and returns those element and metadata rows of a key that are wanted and not empty: first the draft's, then the stored
+    /// ones.
+    fn load_elements_where(
         &mut self,
-        key: &[u8],
-        edit_for_row: impl Fn(RowTag, &Cell) -> Option<C>,
-    ) -> Result<(), Fault> {
+        key: usize,
+        is_wanted: impl Fn(RowTag, CellRef) -> bool,
+    ) -> Result<Vec<ElementAt>, Fault> {
         *self.has_read = true;
-        let (head_at, known) = (self.find_or_load_head(key)?, self.set.rows.len());
-        let head = self.set.rows[head_at].key.clone();
-        let own = self.set.live_element_row_positions(head_at).into_iter();
-        let own = own.map(|at| &self.set.rows[at]);
-        let mut page: Vec<(Bytes, Arc<Cell>)> =
-            own.map(|row| (row.key.clone(), row.cell.clone())).collect();
-        let mut from = (!self.set.is_range_deleted(&head)).then(|| head.clone());
-        let end = RowKey::key_upper_bound(&head);
-        loop {
+        let mut found = Vec::from_iter(self.set.live_elements(key));
+        found.retain(|element| {
+            let (tag, _, cell) = self.set.element(*element);
+            is_wanted(tag, cell)
+        });
+        let head = self.set.keys[key].head.clone();
+        if self.set.is_range_deleted(&head) {
+            return Ok(found);
+        }
+        let stored = self.set.keys[key].row.before.summary();
+        let only_tag = match stored.map(|it| &it.parts[..]) {
+            Some([part]) if part.kind != Kind::Stream => Some(part.kind.tag()),
+            _ => None,
+        };
+        let edits = self.set.edits_of(key);
+        if let Some(tag) = only_tag {
+            let mut take = |element: &[u8], stored: &[u8]| {
+                let Some(cell) = CellRef::read(stored) else {
+                    return false;
+                };
+                if is_wanted(tag, cell) && edits.find(tag, element).is_none() {
+                    let at = edits.push_stored(tag, element, stored);
+                    found.push(ElementAt { key, at });
+                }
+                true
+            };
+            let (from, to) = (
+                RowKey::element(&head, tag, b""),
+                RowKey::tag_upper_bound(&head, tag),
+            );
+            if (self
+                .row_source
+                .walk_cached((&from, &to), false, &mut take)?)
+            .is_none()
+            {
+                return Ok(found);
+            }
+        }
+        let (end, mut from) = (RowKey::key_upper_bound(&head), Some(head));
+        while let Some(first) = from {
+            let page;
+            (page, from) = self.row_source.range(&first, &end, PAGE_ROWS)?;
             for (row, cell) in page {
-                let tag = RowKey::tag_and_element(&row).map(|(tag, _)| tag);
-                let tag = tag.filter(|tag| {
-                    matches!(tag.role(), RowRole::Element | RowRole::Side) && !cell.is_empty()
-                });
-                if let Some((tag, change)) =
-                    tag.and_then(|tag| Some((tag, edit_for_row(tag, &cell)?)))
+                if let Some((tag, element)) = RowKey::tag_and_element(&row)
+                    && matches!(tag.role(), RowRole::Element | RowRole::Side)
+                    && !cell.is_empty()
+                    && is_wanted(tag, (&cell).into())
+                    && edits.find(tag, element).is_none()
                 {
-                    // The row need not be read again.
-                    if self.set.position_of(&row).is_none() {
-                        self.set.push_row(row.clone(), cell, Some(head_at));
-                    }
-                    self.change_row(head_at, tag, row, change)?;
+                    let at = edits.push(tag, element, cell);
+                    found.push(ElementAt { key, at });
                 }
             }
-            let Some(first) = from else { return Ok(()) };
-            (page, from) = self.row_source.range(&first, &end, PAGE_ROWS)?;
-            page.retain(|(row, _)| self.set.position_of(row).is_none_or(|at| at >= known));
         }
+        Ok(found)
     }
 
     /// Deletes a collection's rows one by one. Unless `delete_all_rows` is set, deletes only the rows for which a range tombstone
     /// is not enough, because it cannot record how much of a counter was deleted. These are the counters that may have increments
     /// unknown to this node, and the rows that record previously deleted amounts.
-    fn delete_rows_one_by_one(&mut self, key: &[u8], delete_all_rows: bool) -> Result<(), Fault> {
-        let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
+    fn delete_rows_one_by_one(
+        &mut self,
+        key: usize,
+        (actor, forgot): (ActorId, u64),
+        delete_all_rows: bool,
+    ) -> Result<(), Fault> {
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
         let foreign = |version: &Version| {
             counter_share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
                 || cancelled_by_version(version).is_some()
         };
-        self.change_each_row(key, |_, cell| {
-            let wanted = delete_all_rows || cell.versions().iter().any(foreign);
-            wanted.then_some(|edit: &mut RowEdit| edit.remove())
-        })
+        let is_wanted =
+            |_, cell: CellRef| delete_all_rows || cell.decoded_versions().iter().any(foreign);
+        for element in self.load_elements_where(key, is_wanted)? {
+            self.remove_element_if(element, |_| true);
+        }
+        Ok(())
     }
 
     /// Deletes the elements that `tombstone` covers. Others may remain, so the draft's summary of the key is only an upper bound.
@@ -328,25 +296,23 @@ impl RowEditor<'_> {
         head_at: usize,
         tombstone: &Clock,
     ) -> Result<(), Fault> {
-        if !self.set.rows[head_at].more {
+        if !self.set.keys[head_at].more {
             return Ok(());
         }
+        let hide = |edit: &mut RowEdit| edit.row.supersede(|it| tombstone.contains(it.dot));
         // The other site would take a tombstone of this one for a new deletion, and answer with another.
         if self.is_shared(head_at) {
-            let head = RowKey::decode(self.set.rows[head_at].key.clone());
-            let key = head.map_err(|error| Fault::Store(error.to_string()))?.key;
-            let is_hidden = |version: &Version| tombstone.contains(version.dot);
-            return self.change_each_row(&key, |_, cell| {
-                let has_hidden = cell.versions().iter().any(is_hidden);
-                has_hidden.then_some(|edit: &mut RowEdit| edit.row.supersede(is_hidden))
-            });
+            let has_hidden = |_, cell: CellRef| cell.dots().any(|dot| tombstone.contains(dot));
+            for element in self.load_elements_where(head_at, has_hidden)? {
+                self.change_loaded(element, hide);
+            }
+            return Ok(());
         }
         let mut clear = tombstone.clone();
         self.set.collections_mut(head_at);
-        self.set.rows[head_at].supersede_range_tombstones(&mut clear);
-        for at in self.set.live_element_row_positions(head_at) {
-            let row = self.set.edit(at, self.scope).row;
-            row.supersede(|version| tombstone.contains(version.dot));
+        (self.set.key_mut(head_at).row).supersede_range_tombstones(&mut clear);
+        for element in self.set.live_elements(head_at) {
+            self.set.edit_element(element, self.scope, hide);
         }
         self.set
             .edit(head_at, self.scope)
@@ -355,28 +321,26 @@ impl RowEditor<'_> {
     }
 
     fn is_shared(&mut self, head_at: usize) -> bool {
-        self.scope.context_for(&self.set.rows[head_at].key).backing == ReplicaBacking::TwoSites
+        self.scope.context_for(&self.set.keys[head_at].head).backing == ReplicaBacking::TwoSites
     }
 
     fn write_range_tombstone(&mut self, head_index: usize) {
-        let head = self.set.rows[head_index].key.clone();
-        let mut clear = self.row_source.region_clock(&head);
-        self.set.record_row_in_savepoint(head_index);
-        self.set.rows[head_index].supersede_range_tombstones(&mut clear);
+        let mut clear = (self.row_source).region_clock(&self.set.keys[head_index].head);
+        (self.set.key_mut(head_index).row).supersede_range_tombstones(&mut clear);
         self.set
             .edit(head_index, self.scope)
             .write(Payload::RangeTombstone(clear));
         let mut parts = KindSummaries::new();
-        for at in self.set.live_element_row_positions(head_index) {
-            self.set.record_row_in_savepoint(at);
+        for element in self.set.live_elements(head_index) {
             // Only counter tombstones survive the deletion. They stay counted, because the draft may change their rows again.
-            let row = &mut self.set.rows[at];
-            row.supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
-            if let Some((tag, name)) = RowKey::tag_and_element(&row.key)
-                && let Some(kind) = tag.kind().filter(|_| !row.cell.is_empty())
-            {
+            self.set.edit_element(element, self.scope, |edit| {
+                edit.row
+                    .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)))
+            });
+            let (tag, name, cell) = self.set.element(element);
+            if let Some(kind) = tag.kind().filter(|_| !cell.is_empty()) {
                 let part = kind_summary_mut(&mut parts, kind);
-                apply_row_change_to_summary(part, tag, name, &Cell::default(), &row.cell);
+                apply_row_change_to_summary(part, tag, name, CellRef::Empty, cell);
             }
         }
         self.set.has_cleared = true;
@@ -387,14 +351,6 @@ impl RowEditor<'_> {
 }
 
 impl RowEdit<'_> {
-    /// Removes the versions written at or before `cutoff_ms`, which have expired with the key, and stamps new versions after it.
-    fn remove_versions_written_up_to(&mut self, cutoff_ms: u64) {
-        if cutoff_ms >= self.context.moment.now {
-            self.earliest = Stamp::first_in_ms(cutoff_ms.saturating_add(1));
-        }
-        self.remove_versions_where(|version| version.stamp.ms() <= cutoff_ms);
-    }
-
     pub(in crate::draft) fn remove_versions_where(
         &mut self,
         should_remove: impl Fn(&Version) -> bool,

@@ -1,12 +1,12 @@
 //! A savepoint records a draft's state before one of several commands. It allows rolling back a failed command, and listing the
 //! changes of that command alone.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Collections, Row, RowEditor, WorkingSet};
+use super::{Collections, ElementAt, LoadedKey, RowEditor, WorkingSet};
+use crate::element_edits::Undo;
 use crate::key_reader::is_expired_key;
 use crate::name::strip_hash_prefix;
 use crate::row::RowKey;
@@ -19,16 +19,19 @@ use redynamo_causality::Cell;
 /// The previous state of each row changed since the savepoint.
 #[derive(Default)]
 pub(super) struct Savepoint {
-    rows: Vec<SavedRow>,
+    keys: Vec<SavedKey>,
+    /// Each with the position of its key, which is among `keys`.
+    elements: Vec<(usize, Undo)>,
 }
 
-struct SavedRow {
+struct SavedKey {
     at: usize,
     cell: Arc<Cell>,
-    /// The lengths of the row's `made` and `superseded` dot lists at the savepoint. The lists only grow, so their lengths suffice
+    /// The lengths of the head row's `made` and `superseded` dot lists at the savepoint. The lists only grow, so their lengths suffice
     /// for a rollback.
     made: usize,
     superseded: usize,
+    loaded_elements: usize,
     more: bool,
     collections: Option<Box<Collections>>,
 }
@@ -113,7 +116,9 @@ impl RowEditor<'_> {
     pub fn set_savepoint(&mut self) {
         self.scope.advance_stamp();
         self.set.saves += 1;
-        self.set.saved.get_or_insert_default().rows.clear();
+        let saved = self.set.saved.get_or_insert_default();
+        saved.keys.clear();
+        saved.elements.clear();
     }
 
     /// Rolls back to the savepoint. Dots issued since then will be reused.
@@ -121,14 +126,28 @@ impl RowEditor<'_> {
         let Some(saved) = self.set.saved.take() else {
             return;
         };
-        for saved in saved.rows {
-            self.set.mark_row_dirty_for_scans(saved.at);
-            let row = &mut self.set.rows[saved.at];
-            let context = self.scope.context_for(&row.key);
-            context.counter -= (row.made.len() - saved.made) as u64;
-            row.made.truncate(saved.made);
-            row.superseded.truncate(saved.superseded);
-            (row.cell, row.more, row.collections) = (saved.cell, saved.more, saved.collections);
+        for (key, undo) in saved.elements {
+            self.set.keys[key].mark_element_unsorted(undo.at);
+            let unused = self.set.edits_of(key).undo(undo);
+            self.scope.context_for(&self.set.keys[key].head).counter -= unused;
+        }
+        for saved in saved.keys {
+            let key = &mut self.set.keys[saved.at];
+            let context = self.scope.context_for(&key.head);
+            context.counter -= (key.row.made.len() - saved.made) as u64;
+            // Elements that were loaded after a deletion were taken for absent, without reading them.
+            let is_cleared =
+                |it: &Option<Box<Collections>>| it.as_ref().is_some_and(|it| it.cleared);
+            if is_cleared(&key.collections)
+                && !is_cleared(&saved.collections)
+                && let Some(edits) = &mut key.elements
+            {
+                edits.unload_from(saved.loaded_elements);
+                key.sorted = None;
+            }
+            key.row.made.truncate(saved.made);
+            key.row.superseded.truncate(saved.superseded);
+            (key.row.cell, key.more, key.collections) = (saved.cell, saved.more, saved.collections);
         }
     }
 }
@@ -139,56 +158,72 @@ impl WorkingSet {
         let Some(saved) = &self.saved else {
             return Vec::new();
         };
-        let mut changed = Vec::<KeyTransition>::new();
-        let mut places = BTreeMap::new();
-        for before in &saved.rows {
-            let row = &self.rows[before.at];
-            let place = *places.entry(row.head_at).or_insert_with(|| {
-                changed.push(self.key_transition(saved, &self.rows[row.head_at as usize]));
-                changed.len() - 1
-            });
-            if row.head_at as usize != before.at {
-                let change = (row.key.clone(), before.cell.clone(), row.cell.clone());
-                changed[place].rows.push(change);
+        let transition = |saved: &SavedKey| {
+            let key = &self.keys[saved.at];
+            KeyTransition {
+                head: key.head.clone(),
+                before: key.cell_with_summary(&saved.cell, saved.collections.as_deref()),
+                after: key.current_cell(),
+                rows: Vec::new(),
+            }
+        };
+        let mut changed = Vec::from_iter(saved.keys.iter().map(transition));
+        for (key, undo) in &saved.elements {
+            let key = &self.keys[*key];
+            if let Some(((_, place), edits)) = key.kept.zip(key.elements.as_ref()) {
+                let row = edits.get(undo.at).row_key(&key.head);
+                let (before, after) =
+                    (edits.share(&undo.cell), edits.share(edits.current(undo.at)));
+                changed[place as usize].rows.push((row, before, after));
             }
         }
         changed
     }
 
-    fn key_transition(&self, saved: &Savepoint, now: &Row) -> KeyTransition {
-        let place = now.kept.filter(|(save, _)| *save == self.saves);
-        let kept = place.and_then(|(_, place)| saved.rows.get(place as usize));
-        let after = now.current_cell();
-        let before = kept.map_or_else(
-            || after.clone(),
-            |kept| now.cell_with_summary(&kept.cell, kept.collections.as_deref()),
-        );
-        KeyTransition {
-            head: now.key.clone(),
-            before,
-            after,
-            rows: Vec::new(),
+    /// Saves a key in the current savepoint before its head row or its summary changes.
+    #[inline]
+    pub(super) fn record_key_in_savepoint(&mut self, at: usize) {
+        let key = &mut self.keys[at];
+        self.edited
+            .insert(Db(key.head.first().copied().unwrap_or_default()));
+        if let Some(saved) = &mut self.saved
+            && key.kept.is_none_or(|(save, _)| save != self.saves)
+        {
+            key.kept = Some((self.saves, saved.keys.len() as u32));
+            saved.keys.push(SavedKey {
+                at,
+                cell: key.row.cell.clone(),
+                made: key.row.made.len(),
+                superseded: key.row.superseded.len(),
+                loaded_elements: key.elements.as_ref().map_or(0, |it| it.len()),
+                more: key.more,
+                collections: key.collections.clone(),
+            });
         }
     }
 
-    /// Saves a row in the current savepoint before the row changes.
-    pub(super) fn record_row_in_savepoint(&mut self, row_index: usize) {
-        self.mark_row_dirty_for_scans(row_index);
-        let row = &mut self.rows[row_index];
-        self.edited
-            .insert(Db(row.key.first().copied().unwrap_or_default()));
-        if let Some(saved) = &mut self.saved
-            && row.kept.is_none_or(|(save, _)| save != self.saves)
+    /// Saves an element in the current savepoint before it changes.
+    #[inline]
+    pub(super) fn record_element_in_savepoint(&mut self, element: ElementAt) {
+        self.record_key_in_savepoint(element.key);
+        let key = &mut self.keys[element.key];
+        key.mark_element_unsorted(element.at);
+        if let Some((saved, edits)) = self.saved.as_mut().zip(key.elements.as_mut())
+            && let Some(undo) = edits.save(element.at, self.saves)
         {
-            saved.rows.push(SavedRow {
-                at: row_index,
-                cell: row.cell.clone(),
-                made: row.made.len(),
-                superseded: row.superseded.len(),
-                more: row.more,
-                collections: row.collections.clone(),
-            });
-            row.kept = Some((self.saves, saved.rows.len() as u32 - 1));
+            saved.elements.push((element.key, undo));
+        }
+    }
+}
+
+impl LoadedKey {
+    /// Makes the next scan of this key see the change of an element.
+    #[inline]
+    fn mark_element_unsorted(&mut self, at: usize) {
+        if let Some(sorted) = &mut self.sorted
+            && sorted.stale.last() != Some(&at)
+        {
+            sorted.stale.push(at);
         }
     }
 }

@@ -151,9 +151,21 @@ impl CachedRows {
             .filter_map(|edit| Some((edit.name, edit.value?)));
         let mut rows: SmallVec<_, 32> = written.collect();
         rows.sort_unstable_by(|a, b| compare_names(a.0, b.0));
-        let (first, rest) = RowBlock::from_sorted(&rows);
+        if rows.iter().any(|it| it.1.len() > MAX_ROW_BYTES) {
+            return *self = CachedRows::new(false);
+        }
+        rows.retain(|it| it.0.len() < MAX_NAME_BYTES);
+        let (first, mut rest) = RowBlock::from_sorted(&rows, true);
         *self = CachedRows::with_block(first);
-        rest.iter().for_each(|(name, value)| self.put(name, value));
+        while let Some((name, _)) = rest.first() {
+            let (bound, block) = (
+                LowerBound::from_name(name),
+                RowBlock::from_sorted(rest, false),
+            );
+            self.weight += block.0.memory_bytes();
+            self.others.insert(bound, block.0);
+            rest = block.1;
+        }
     }
 
     /// Caches `rows`, which must be all visible rows in `[from, to)`, and marks that range as completely cached.

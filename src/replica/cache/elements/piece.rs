@@ -55,11 +55,15 @@ impl RowBlock {
         piece
     }
 
-    /// Creates the first block of a key that has no other rows than the sorted `rows`. Also returns those that do not fit.
-    pub(crate) fn from_sorted<'r, 'a>(rows: &'r [NamedRow<'a>]) -> (RowBlock, &'r [NamedRow<'a>]) {
+    /// Creates a block of a key that has no other rows than the sorted `rows`. Also returns those that do not fit. A block that is not
+    /// the key's first begins with its first row.
+    pub(crate) fn from_sorted<'r, 'a>(
+        rows: &'r [NamedRow<'a>],
+        is_first: bool,
+    ) -> (RowBlock, &'r [NamedRow<'a>]) {
         let (mut count, mut bytes) = (0, 0);
         for (name, value) in rows.iter().take(MAX_BLOCK_ENTRIES - 1) {
-            if bytes + name.len() + value.len() > MAX_BLOCK_BYTES {
+            if bytes + name.len() + value.len() > MAX_BLOCK_BYTES && (is_first || count > 0) {
                 break;
             }
             (count, bytes) = (count + 1, bytes + name.len() + value.len());
@@ -70,8 +74,12 @@ impl RowBlock {
             ..RowBlock::default()
         };
         let (fitting, rest) = rows.split_at(count);
-        for (name, value) in [(&[][..], &[][..])].iter().chain(fitting) {
+        let bound = is_first.then_some((&[][..], &[][..]));
+        for (name, value) in bound.iter().chain(fitting) {
             block.insert(block.len(), name, value, true);
+        }
+        if !is_first {
+            block.rebuild_search_prefixes();
         }
         (block, rest)
     }

@@ -2,6 +2,7 @@
 
 use super::*;
 use redynamo_base::rng::Rng;
+use redynamo_storage::EditListWriter;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -44,7 +45,7 @@ fn check_walks(cached: &CachedRows, model: &Model, from: &[u8], to: &[u8]) -> bo
 }
 
 #[test]
-fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
+fn cached_ranges_match_the_store_under_writes_rewrites_fills_and_eviction() {
     for seed in 0..60 {
         let (mut rng, mut model) = (Rng::new(seed), Model::new());
         let mut cached = CachedRows::new(seed % 2 == 0);
@@ -62,6 +63,15 @@ fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
                 }
                 0..=2 if seed % 4 > 0 => {
                     (0..rng.below(20)).for_each(|_| _ = cached.try_evict_next_block())
+                }
+                3 if turn % 20 == 0 => {
+                    let mut list = EditListWriter::default();
+                    list.push(&from, None);
+                    model.remove(&from);
+                    model.retain(|name, _| !name.is_empty() && rng.chance(0.9));
+                    (model.iter().rev()).for_each(|(name, value)| list.push(name, Some(value)));
+                    cached.apply(&list.take(true));
+                    assert!(check_walks(&cached, &model, b"", &[9]));
                 }
                 0..=5 => {
                     model.remove(&from);

@@ -12,7 +12,7 @@ use crate::cache::elements::{CachedRows, MAX_NAME_BYTES, WalkEnd};
 use crate::cache::row_cache::{decode_into_scratch, decode_zero_copy, without_tombstoned_versions};
 use redynamo_base::kind::Kind;
 use redynamo_base::scratch::carve;
-use redynamo_causality::{Cell, Clock};
+use redynamo_causality::{Cell, Clock, PlainCell};
 use redynamo_model::key_reader::RowPage;
 use redynamo_model::row::next_row_key;
 use redynamo_model::view::{KeyedCellIter, StoredRowVisitor};
@@ -96,8 +96,8 @@ fn has_no_rows(head: &Cell) -> bool {
 
 fn is_wholly_visible(stored: &[u8], tombstones: [Option<&Clock>; 2]) -> bool {
     let is_visible = |dot| tombstones.iter().flatten().all(|it| !it.contains(dot));
-    match Cell::split_single_value(stored) {
-        Some((dot, ..)) => is_visible(dot),
+    match PlainCell::read(stored) {
+        Some(plain) => is_visible(plain.dot),
         None => decode_into_scratch(stored).is_ok_and(|cell| cell.dots().all(is_visible)),
     }
 }
@@ -311,7 +311,7 @@ impl RegionRows<'_> {
     /// Like [`Self::read_including_tombstoned`], for several elements of one key. One scan finds many if they are neighbours or most of the key.
     pub(crate) fn read_all_including_tombstoned(
         &self,
-        rows: &[&Bytes],
+        rows: &[Bytes],
     ) -> Result<Vec<Arc<Cell>>, Fault> {
         let (scanned, end) = match rows.iter().min().zip(rows.iter().max()) {
             Some((first, last)) if rows.len() >= MIN_SCANNED_ROWS => {
@@ -321,9 +321,9 @@ impl RegionRows<'_> {
             }
             _ => Default::default(),
         };
-        let read = |row: &&Bytes| match scanned.binary_search_by_key(row, |(row, _)| row) {
+        let read = |row: &Bytes| match scanned.binary_search_by_key(&row, |(row, _)| row) {
             Ok(at) => decode_zero_copy(scanned[at].1.clone()),
-            Err(_) if **row < end => Ok(Cell::shared_empty()),
+            Err(_) if *row < end => Ok(Cell::shared_empty()),
             Err(_) => self.read_including_tombstoned(row),
         };
         rows.iter().map(read).collect()

@@ -23,8 +23,9 @@ use redynamo_base::invariant::{check, enforce};
 use redynamo_base::sort::set_of;
 use redynamo_causality::Dot;
 use redynamo_commands::Answer;
-use redynamo_model::RowKey;
-use redynamo_model::intent::{IntentPart, build_region_delta, use_dots_up_to};
+use redynamo_model::PartChanges;
+use redynamo_model::changed_keys::use_dots_up_to;
+use redynamo_model::intent::IntentPart;
 
 impl CrossNodeStep<'_> {
     /// Ends a step that has changed nothing.
@@ -113,16 +114,20 @@ impl CrossNodeStep<'_> {
             let (changed, counter) = changes;
             check!(
                 self.plan.mode == KeyLockMode::Exclusive
-                    && changed.iter().all(|it| {
-                        RowKey::head_of(&it.row).is_some_and(|it| self.plan.heads.contains(&it))
-                    }),
+                    && changed.iter().all(|it| self.plan.heads.contains(&it.head)),
                 "a step changes a key that it has not locked"
             );
-            let mut delta = build_region_delta(region, dot(dots.last.counter + 1), &changed);
+            let part = PartChanges {
+                region,
+                actor: dots.last.actor,
+                counters: dots.last.counter + 1..=counter,
+                keys: changed,
+            };
+            let mut delta = part.to_delta();
             if self.runner.rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
                 delta.clear = Some(dots.clock.clone());
                 // Beside a range tombstone, `first` would name a dot that no version has.
-                delta.first.take_if(|_| !changed.is_empty());
+                delta.first.take_if(|_| !part.keys.is_empty());
             }
             deltas.push((
                 IntentPart {
@@ -133,7 +138,7 @@ impl CrossNodeStep<'_> {
                 delta,
             ));
             if !self.hot.is_empty() {
-                evaluated.changes.insert(region, (changed, counter));
+                evaluated.changes.insert(region, (part.keys, counter));
             }
         }
         let coordinator = |home: Region| {

@@ -17,8 +17,8 @@ use redynamo_base::id::{Region, Term};
 use redynamo_base::sort::set_of;
 use redynamo_causality::Moment;
 use redynamo_commands::{Answer, CommandError};
-use redynamo_model::draft::RegionChanges;
-use redynamo_model::intent::ensure_changes_have_dot;
+use redynamo_model::RegionChanges;
+use redynamo_model::changed_keys::ensure_changes_have_dot;
 use redynamo_model::{Draft, Fault, RowKey, RowSource};
 
 /// A number of dots for each region.
@@ -216,9 +216,8 @@ impl CrossNodeStep<'_> {
         if has_predicted || !self.joined.is_empty() || !used.is_subset(&named) {
             let mut dots = DotsOfKeys::from_iter(used.iter().map(|head| (head.clone(), 0)));
             for changed in evaluated.changes.values().flat_map(|it| &it.0) {
-                // A key's rows follow its head row.
-                if let Some((_, count)) = dots.range_mut::<Bytes, _>(..=&changed.row).next_back() {
-                    *count += changed.made.len() as u64;
+                if let Some(count) = dots.get_mut(&changed.head) {
+                    *count += changed.issued_dot_count();
                 }
             }
             self.across.predictions.footprints.record(&named, dots);

@@ -20,8 +20,8 @@ use crate::step::predictions::kept_rows::KeptKey;
 use crate::step::two_phase::runner::{CrossNodeStepError, TwoPhaseCommit};
 use crate::{CommandResult, Task};
 use redynamo_base::id::Region;
+use redynamo_model::RegionChanges;
 use redynamo_model::RowKey;
-use redynamo_model::draft::RegionChanges;
 use redynamo_replica::ROW_BYTES;
 
 /// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `CrossNodeStep`.

@@ -1,41 +1,101 @@
 //! What follows the outcome of a step: its deltas are applied if it has committed, and its intents are removed.
 
+use bytes::Bytes;
+
 use super::Consensus;
 use crate::MANY_ARGUMENTS;
 use crate::shared::effects::WriterScope;
+use redynamo_base::id::Region;
 use redynamo_base::sort::set_of;
 use redynamo_commands::core::caching::WriterId;
+use redynamo_model::changed_keys::count_rows;
 use redynamo_model::intent::Intent;
-use redynamo_model::{Delta, Fault};
+use redynamo_model::{Delta, Fault, KeySet, PartChanges};
 use redynamo_replica::Replica;
 
-/// Applies committed deltas at their coordinator.
-pub(crate) async fn apply_committed_deltas(
+/// What a step changes in one region: as this node has evaluated it, or as an intent has it.
+pub(crate) trait CommittedPart: Send + Sync {
+    fn region(&self) -> Region;
+    fn row_count(&self) -> usize;
+    fn first_row(&self) -> Option<&Bytes>;
+    fn key_set(&self) -> KeySet;
+    fn apply_to(self, replica: &Replica, now: u64) -> Result<(), Fault>;
+}
+
+impl CommittedPart for PartChanges {
+    fn region(&self) -> Region {
+        self.region
+    }
+
+    fn row_count(&self) -> usize {
+        count_rows(&self.keys)
+    }
+
+    fn first_row(&self) -> Option<&Bytes> {
+        self.keys.first().map(|key| &key.head)
+    }
+
+    fn key_set(&self) -> KeySet {
+        PartChanges::key_set(self)
+    }
+
+    fn apply_to(self, replica: &Replica, now: u64) -> Result<(), Fault> {
+        replica.apply_own_part(self, now)
+    }
+}
+
+impl CommittedPart for &Delta {
+    fn region(&self) -> Region {
+        self.region
+    }
+
+    fn row_count(&self) -> usize {
+        self.rows.len()
+    }
+
+    fn first_row(&self) -> Option<&Bytes> {
+        self.rows.first().map(|(row, _)| row)
+    }
+
+    fn key_set(&self) -> KeySet {
+        self.keys()
+    }
+
+    fn apply_to(self, replica: &Replica, now: u64) -> Result<(), Fault> {
+        replica.apply(self, now, false).map(drop)
+    }
+}
+
+/// Applies the parts of a committed step at their coordinator.
+pub(crate) async fn apply_committed_parts(
     consensus: &Consensus,
-    deltas: &[Delta],
+    parts: Vec<impl CommittedPart>,
     writer: Option<WriterId>,
 ) -> Result<(), Fault> {
     let now = consensus.core.env.now_ms();
-    let rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
-    let _in_progress = deltas
+    let rows: usize = parts.iter().map(|part| part.row_count()).sum();
+    let _in_progress = parts
         .first()
         .filter(|_| rows >= MANY_ARGUMENTS)
-        .map(|delta| consensus.core.begin_large_operation(delta.region));
-    deltas
-        .chunks(16)
-        .for_each(|some| consensus.replica.reader().prefetch_deltas(some.iter()));
-    for delta in deltas {
+        .map(|part| consensus.core.begin_large_operation(part.region()));
+    for some in parts.chunks(16) {
+        let rows = some
+            .iter()
+            .filter_map(|it| Some((it.region().db, it.first_row()?)));
+        consensus.replica.reader().prefetch_rows(rows);
+    }
+    for part in parts {
         consensus
             .core
             .running_scripts
-            .await_no_slow_script_in(delta.region)
+            .await_no_slow_script_in(part.region())
             .await;
         consensus
             .transfers
-            .await_keys_released(delta.region, || delta.keys())
+            .await_keys_released(part.region(), || part.key_set())
             .await;
         let _writer = writer.map(WriterScope::enter);
-        consensus.replica.apply(delta, now, false)?;
+        part.apply_to(&consensus.replica, now)?;
     }
     Ok(())
 }

@@ -28,11 +28,12 @@ use redynamo_base::invariant::{check, enforce};
 use redynamo_base::memory::COUNTED_FROM;
 use redynamo_base::metrics::{self, Acknowledged};
 use redynamo_base::timeouts::replication::{OUTCOME, STAND_IN_AFTER, SYNC_BEFORE_HINTS};
+use redynamo_causality::StringData;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::core::caching::WriterId;
 use redynamo_commands::core::session::Quorum;
 use redynamo_model::intent::{Intent, IntentPart};
-use redynamo_model::{Delta, Fault, KeySet};
+use redynamo_model::{Delta, Fault, KeySet, PartChanges};
 use redynamo_peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use redynamo_replica::Rejection;
 
@@ -104,8 +105,8 @@ pub(crate) struct StepCommandInfo {
 /// An intent that is being replicated to the owners.
 struct IntentProposal {
     intent: Arc<Intent>,
-    /// The intent's deltas; empty until they are decoded.
-    deltas: Vec<Delta>,
+    /// What the intent holds, as this node has evaluated it. If it is empty, the intent is decoded.
+    changes: Vec<PartChanges>,
     /// The cluster view when replication began. Ownership changes wait until it is dropped.
     view: Arc<ClusterView>,
     /// One of the intent's regions for each distinct set of owners. Its regions normally share their owners, but may not if the
@@ -129,8 +130,7 @@ pub(crate) fn group_deltas_into_intents(
     deltas: Vec<(IntentPart, Delta)>,
     all_parts: &[IntentPart],
     replies: &Bytes,
-) -> Result<Vec<(Intent, Vec<Delta>)>, Fault> {
-    let (view, pages) = (consensus.core.view.load(), consensus.replica.large_values());
+) -> Result<Vec<Intent>, Fault> {
     let is_large = deltas
         .iter()
         .any(|(_, it)| consensus.transfers.is_large(it));
@@ -138,17 +138,62 @@ pub(crate) fn group_deltas_into_intents(
         .first()
         .filter(|_| is_large)
         .map(|(part, _)| consensus.core.begin_large_operation(part.region));
-    let mut groups = BTreeMap::<_, (Vec<IntentPart>, Vec<Delta>)>::new();
-    for (part, delta) in deltas {
+    let encode = |deltas: &mut [Delta]| {
+        consensus
+            .replica
+            .large_values()
+            .encode_intent_payload(deltas)
+    };
+    let intents = group_by_owners(consensus, deltas, (all_parts, replies), encode)?;
+    Ok(intents.into_iter().map(|(intent, _)| intent).collect())
+}
+
+/// Like [`group_deltas_into_intents`], for a whole step that this node has evaluated. Each intent comes with its changes, unless they
+/// have large values, which only the intent has in the form to store.
+fn group_changes_into_intents(
+    consensus: &Consensus,
+    changes: Vec<(IntentPart, PartChanges)>,
+    all_parts: &[IntentPart],
+    replies: &Bytes,
+) -> Result<Vec<(Intent, Vec<PartChanges>)>, Fault> {
+    let pages = consensus.replica.large_values();
+    let sizes = pages.size_thresholds();
+    let bytes = changes
+        .iter()
+        .map(|(_, it)| it.approx_bytes_if_inline(sizes.paged));
+    let Some(bytes) = bytes.sum::<Option<usize>>() else {
+        let deltas = changes.into_iter().map(|(part, it)| (part, it.to_delta()));
+        let intents = group_deltas_into_intents(consensus, deltas.collect(), all_parts, replies)?;
+        return Ok(intents.into_iter().map(|it| (it, Vec::new())).collect());
+    };
+    let _in_progress = all_parts
+        .first()
+        .filter(|_| bytes > sizes.message)
+        .map(|part| consensus.core.begin_large_operation(part.region));
+    let encode = |parts: &mut [PartChanges]| {
+        pages.encode_inline_parts(parts, bytes / all_parts.len() * parts.len())
+    };
+    group_by_owners(consensus, changes, (all_parts, replies), encode)
+}
+
+fn group_by_owners<T>(
+    consensus: &Consensus,
+    contents: Vec<(IntentPart, T)>,
+    (all_parts, replies): (&[IntentPart], &Bytes),
+    encode: impl Fn(&mut [T]) -> Result<Vec<StringData>, Fault>,
+) -> Result<Vec<(Intent, Vec<T>)>, Fault> {
+    let view = consensus.core.view.load();
+    let mut groups = BTreeMap::<_, (Vec<IntentPart>, Vec<T>)>::new();
+    for (part, content) in contents {
         let owners = view.owner_set_key(part.region);
-        groups.entry(owners).or_default().extend([(part, delta)]);
+        groups.entry(owners).or_default().extend([(part, content)]);
     }
-    let intent = |(mut parts, mut deltas): (Vec<IntentPart>, Vec<Delta>)| {
+    let intent = |(mut parts, mut contents): (Vec<IntentPart>, Vec<T>)| {
         let is_elsewhere = |part: &&IntentPart| {
             parts.len() < all_parts.len() && parts.binary_search(part).is_err()
         };
         let elsewhere = all_parts.iter().filter(is_elsewhere).copied().collect();
-        let pieces = pages.encode_intent_payload(&mut deltas)?;
+        let pieces = encode(&mut contents)?;
         let intent = Intent {
             id: parts.remove(0),
             further: parts,
@@ -156,22 +201,22 @@ pub(crate) fn group_deltas_into_intents(
             replies: replies.clone(),
             pieces,
         };
-        Ok((intent, deltas))
+        Ok((intent, contents))
     };
     groups.into_values().map(intent).collect()
 }
 
-/// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part. `messages` are
+/// Commits and applies a step that only this node coordinates. `changes` must be sorted by part. `messages` are
 /// published before any owner learns of the commit, and so could take them for sent.
 pub(crate) async fn replicate_and_apply_step(
     consensus: &Arc<Consensus>,
-    deltas: Vec<(IntentPart, Delta)>,
+    changes: Vec<(IntentPart, PartChanges)>,
     (replies, messages): (Bytes, PubSubBatch),
     contents: StepCommandInfo,
     quorum: Quorum,
 ) -> Result<StepProposal, StepCommitError> {
-    let parts: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
-    let intents = group_deltas_into_intents(consensus, deltas, &parts, &replies)
+    let parts: Vec<IntentPart> = changes.iter().map(|(part, _)| *part).collect();
+    let intents = group_changes_into_intents(consensus, changes, &parts, &replies)
         .map_err(StepCommitError::Fault)?;
     let mut proposal = StepProposal::for_parts(consensus, parts);
     proposal.contents = contents;
@@ -254,15 +299,15 @@ impl StepProposal {
     /// Sends the intents to the owners, and returns once a majority has stored each.
     pub(crate) async fn propose(
         &mut self,
-        intents: Vec<(Intent, Vec<Delta>)>,
+        intents: Vec<(Intent, Vec<PartChanges>)>,
     ) -> Result<(), StepCommitError> {
         let consensus = self.consensus.clone();
-        for (intent, deltas) in intents {
+        for (intent, changes) in intents {
             // If the local store rejects an intent, it is never sent, so the step can safely abort.
             let failure = match IntentProposal::store_and_send_to_owners(
                 &consensus,
                 intent,
-                deltas,
+                changes,
                 self.contents.is_divisible,
             ) {
                 Ok(proposal) => {
@@ -340,7 +385,7 @@ impl StepProposal {
             proposal.announce_outcome(&self.consensus, committed);
             let applied = if committed {
                 proposal
-                    .apply_deltas_locally(&self.consensus, self.contents.writer)
+                    .apply_locally(&self.consensus, self.contents.writer)
                     .await
             } else {
                 Ok(())
@@ -410,7 +455,7 @@ impl IntentProposal {
     fn store_and_send_to_owners(
         consensus: &Arc<Consensus>,
         intent: Intent,
-        deltas: Vec<Delta>,
+        changes: Vec<PartChanges>,
         may_skip_disk_sync: bool,
     ) -> Result<IntentProposal, Rejection> {
         let (view, intent) = (consensus.core.view.load_full(), Arc::new(intent));
@@ -471,7 +516,7 @@ impl IntentProposal {
         trace::record_event(TraceEvent::Replicates(asked.len()));
         Ok(IntentProposal {
             intent,
-            deltas,
+            changes,
             view,
             regions,
             answers,
@@ -537,15 +582,16 @@ impl IntentProposal {
         }
     }
 
-    async fn apply_deltas_locally(
+    async fn apply_locally(
         &mut self,
         consensus: &Consensus,
         writer: Option<WriterId>,
     ) -> Result<(), Fault> {
-        if self.deltas.is_empty() {
-            self.deltas = calls::decode_intent_deltas(consensus, &self.intent).await?;
+        if self.changes.is_empty() {
+            let deltas = calls::decode_intent_deltas(consensus, &self.intent).await?;
+            return apply::apply_committed_parts(consensus, Vec::from_iter(&deltas), writer).await;
         }
-        apply::apply_committed_deltas(consensus, &self.deltas, writer).await
+        apply::apply_committed_parts(consensus, std::mem::take(&mut self.changes), writer).await
     }
 
     /// Waits until the step is stored on the quorum `need`, which may be larger than a majority. Returns `None` if enough owners
@@ -568,8 +614,10 @@ impl IntentProposal {
             return Ok(None);
         }
         gaps::try_sync_disks_on_nodes(consensus, &self.stored, Duration::ZERO).await;
-        let copy = |delta: &Delta| consensus.delta_sender.copy_to_quorum(delta.clone(), need);
-        let mut copies = join_all(self.deltas.iter().map(copy)).await.into_iter();
+        let deltas = calls::decode_intent_deltas(consensus, &self.intent).await;
+        let deltas = deltas.map_err(|_| WriteError::Unconfirmed)?;
+        let copy = |delta| consensus.delta_sender.copy_to_quorum(delta, need);
+        let mut copies = join_all(deltas.into_iter().map(copy)).await.into_iter();
         copies.try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
     }
 
@@ -605,18 +653,12 @@ impl IntentProposal {
         if !needs_hints && !self.intent.is_large() {
             return;
         }
-        // Keep the deltas as possible hints for owners that do not respond, unless they are large or too many writes are still
+        // Keep the intent as possible hints for owners that do not respond, unless it is large or too many writes are still
         // replicating. Without a hint, anti-entropy repairs such an owner.
-        let weight = self.deltas.iter().map(Delta::approx_bytes).sum();
+        let weight = self.intent.pieces.iter().map(StringData::len).sum();
         let entered = (needs_hints && weight <= COUNTED_FROM)
             .then(|| consensus.backlog.enter(weight))
             .flatten();
-        if entered.is_none() {
-            consensus
-                .core
-                .env
-                .drop_aside(std::mem::take(&mut self.deltas));
-        }
         let consensus = consensus.clone();
         consensus.core.env.clone().spawn(Box::pin(async move {
             self.try_collect_enough_acks(&consensus, consensus.core.call_deadline(), |_| false)
@@ -624,14 +666,26 @@ impl IntentProposal {
             if self.intent.is_large() {
                 self.announce_outcome(&consensus, true);
             }
-            self.send_hints(&consensus).await;
+            if entered.is_some() {
+                self.send_hints(&consensus).await;
+            }
             drop(entered);
         }));
     }
 
     async fn send_hints(self, consensus: &Arc<Consensus>) {
         let (view, mut hints) = (consensus.core.view.load_full(), Vec::new());
-        for delta in self.deltas {
+        let has_all = |region: &Region| {
+            let holders = self.view.joint_owners(*region);
+            holders
+                .iter()
+                .all(|node| *node == view.me || self.stored.contains(node))
+        };
+        if self.regions.iter().all(has_all) {
+            return;
+        }
+        let deltas = calls::decode_intent_deltas(consensus, &self.intent).await;
+        for delta in deltas.unwrap_or_default() {
             let holders = self.view.joint_owners(delta.region);
             let stand_ins = view.ring.stand_ins_of(delta.region).iter();
             let stand_ins =

@@ -10,8 +10,8 @@ use crate::step::rows::fetched_key::FetchedKey;
 use crate::step::rows::row_answers::{digest_of_elements, ends_of};
 use redynamo_base::memory::HEADROOM;
 use redynamo_causality::Cell;
+use redynamo_model::ChangedKey;
 use redynamo_model::summarize::index_row_of;
-use redynamo_model::{ChangedRow, RowKey};
 use redynamo_replica::Replica;
 
 const MAX_KEPT_BYTES: usize = 16 << 20;
@@ -56,37 +56,35 @@ impl KeptKey {
         replica: &Replica,
         head: &Bytes,
         rows: FetchedKey,
-        changes: &[ChangedRow],
+        changes: &[ChangedKey],
     ) -> Option<KeptKey> {
         let mut digest = digest_of_elements(
             rows.row(head)
                 .filter(|_| rows.memory() <= max_key_bytes())?,
         )?;
         let mut rows = rows.into_detached();
-        for ChangedRow {
-            row, before, after, ..
-        } in changes
-            .iter()
-            .filter(|it| RowKey::belongs_to_key(&it.row, head))
-        {
-            if after.has_large_value()
-                || after.needs_collection_cleanup()
-                || rows.memory() > max_key_bytes()
-            {
+        let changed = changes.iter().find(|it| it.head == head);
+        let is_unfit = |it: &Cell| it.has_large_value() || it.needs_collection_cleanup();
+        if changed.is_some_and(|it| it.has_head_changed && is_unfit(&it.after)) {
+            return None;
+        }
+        for edit in changed.into_iter().flat_map(ChangedKey::edits) {
+            let (row, before, after) = (
+                edit.row_key(head),
+                edit.before.to_cell(),
+                edit.after.to_cell(),
+            );
+            if is_unfit(&after) || rows.memory() > max_key_bytes() {
                 return None;
             }
-            if row == head {
-                continue;
-            }
-            digest ^= replica.row_hash(row, before) ^ replica.row_hash(row, after);
-            let (tag, _) = RowKey::tag_and_element(row)?;
-            if let Some((index, _)) = index_row_of(head, tag, row, before) {
+            digest ^= replica.row_hash(&row, &before) ^ replica.row_hash(&row, &after);
+            if let Some((index, _)) = index_row_of(head, edit.tag, &row, &before) {
                 rows.replace_row(index, Arc::default());
             }
-            if let Some((index, cell)) = index_row_of(head, tag, row, after) {
+            if let Some((index, cell)) = index_row_of(head, edit.tag, &row, &after) {
                 rows.replace_row(index, Arc::new(cell));
             }
-            rows.replace_row(row.clone(), after.clone());
+            rows.replace_row(row, Arc::new(after));
         }
         Some(KeptKey { rows, digest })
     }

@@ -33,7 +33,7 @@ use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Answer, CommandError};
 use redynamo_model::intent::{IntentPart, KeyId};
-use redynamo_model::{Delta, Draft, Fault, KeySet};
+use redynamo_model::{Draft, Fault, KeySet, PartChanges};
 use redynamo_replica::{AccessRequest, ExpectedDuration, StepScope};
 use redynamo_resp::Reply;
 
@@ -219,12 +219,12 @@ impl Round {
         }
         while !self.jobs.is_empty() {
             let dropped = match self.run_tasks_on_shared_draft(&rounds, &mut noted) {
-                Ok((evaluated, deltas)) => {
+                Ok((evaluated, changes)) => {
                     drop(turn);
                     let unused = noted.drain(evaluated.answers.len()..);
                     unused.for_each(|mut noted| rounds.evaluator.discard_effects(&mut noted));
                     requeue_at_front(&rounds, self.jobs.split_off(evaluated.answers.len()));
-                    return self.commit(&rounds, evaluated, deltas, noted).await;
+                    return self.commit(&rounds, evaluated, changes, noted).await;
                 }
                 Err(dropped) => dropped,
             };
@@ -294,7 +294,7 @@ impl Round {
         &mut self,
         rounds: &Rounds,
         effects: &mut Vec<PendingEffects>,
-    ) -> Result<(RoundEvaluation, Vec<(IntentPart, Delta)>), DraftDropReason> {
+    ) -> Result<(RoundEvaluation, Vec<(IntentPart, PartChanges)>), DraftDropReason> {
         let Round {
             guard,
             jobs,
@@ -329,10 +329,10 @@ impl Round {
         replica.reader().prefetch_keys(first.db, prefetched, true);
         effects.resize_with(jobs.len(), PendingEffects::default);
         let (used, fencing) = (RefCell::default(), rounds.consensus.fencing());
-        let (evaluated, deltas) =
+        let (evaluated, changes) =
             replica
                 .evaluator()
-                .evaluate_step_to_deltas(scope, &used, |draft| {
+                .evaluate_step_to_parts(scope, &used, |draft| {
                     *now_ms = Some(draft.now());
                     draft.editor().set_fencing(fencing);
                     draft
@@ -386,10 +386,13 @@ impl Round {
                     })
                 })?;
         trace::record_event(TraceEvent::Evaluated);
-        // `deltas` and `terms` are both sorted by region, and cover every region of the draft.
-        let parts = deltas.into_iter().zip(&evaluated.terms);
+        // `changes` and `terms` are both sorted by region, and cover every region of the draft.
+        let parts = changes.into_iter().zip(&evaluated.terms);
         let parts = parts
-            .map(|((dot, delta), (&region, &term))| (IntentPart { region, term, dot }, delta))
+            .map(|(changes, (&region, &term))| {
+                let dot = changes.last_dot();
+                (IntentPart { region, term, dot }, changes)
+            })
             .collect();
         Ok((evaluated, parts))
     }
@@ -398,16 +401,16 @@ impl Round {
         mut self,
         rounds: &Arc<Rounds>,
         evaluated: RoundEvaluation,
-        deltas: Vec<(IntentPart, Delta)>,
+        changes: Vec<(IntentPart, PartChanges)>,
         mut effects: Vec<PendingEffects>,
     ) {
-        let parts: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
+        let parts: Vec<IntentPart> = changes.iter().map(|(part, _)| *part).collect();
         check!(
-            deltas
+            changes
                 .iter()
-                .flat_map(|(_, delta)| &delta.rows)
-                .all(|(row, _)| {
-                    KeyId::of_row(row).is_some_and(|key| self.guard.may_write(&key))
+                .flat_map(|(_, changes)| &changes.keys)
+                .all(|changed| {
+                    KeyId::of_row(&changed.head).is_some_and(|key| self.guard.may_write(&key))
                 }),
             "a step changes a key that it has not locked"
         );
@@ -418,7 +421,7 @@ impl Round {
             }),
             "a forwarded write runs under another term than its attempt names"
         );
-        let committed = if deltas.is_empty() {
+        let committed = if changes.is_empty() {
             let terms = Vec::from_iter(evaluated.terms.iter().map(|(at, term)| (*at, *term)));
             takeover::confirm_terms_are_current(&rounds.consensus, &terms)
                 .await
@@ -445,7 +448,7 @@ impl Round {
             };
             proposal::replicate_and_apply_step(
                 &rounds.consensus,
-                deltas,
+                changes,
                 (replies.freeze(), messages),
                 contents,
                 self.jobs[0].task.quorum,

@@ -265,7 +265,7 @@ impl RemoteRows {
             .keys
             .get(&RowKey::head_of(row)?)?
             .rows_in(first.clone()..end);
-        let ranked = rows.filter(|(_, cell)| holds_element(cell));
+        let ranked = rows.filter(|(_, cell)| holds_element(*cell));
         let build = || ranked.map(|(row, _)| row.clone()).collect();
         Some(self.orders.entry(first).or_insert_with(build))
     }

@@ -17,7 +17,8 @@ use redynamo_base::timeouts::replication::STEP_POLL;
 use redynamo_causality::Dot;
 use redynamo_commands::core::session::Quorum;
 use redynamo_model::Fault;
-use redynamo_model::intent::{DotSource, IntentPart, build_region_delta};
+use redynamo_model::PartChanges;
+use redynamo_model::intent::{DotSource, IntentPart};
 
 /// A longer run of unused dots stays a gap, which costs less than filling it.
 const MAX_FILLED_GAP: u64 = 1_024;
@@ -123,9 +124,12 @@ async fn commit_unused_dots(two_phase: Arc<TwoPhase>) {
             && two_phase.core.view.load().has_live_majority(it.region)
     });
     parts.sort_unstable();
-    let deltas = parts
-        .iter()
-        .map(|it| (*it, build_region_delta(it.region, it.dot, &[])));
+    let nothing = |part: &IntentPart| PartChanges {
+        region: part.region,
+        actor: part.dot.actor,
+        counters: part.dot.counter..=part.dot.counter,
+        keys: Default::default(),
+    };
     let contents = StepCommandInfo {
         commands: 0,
         writer: None,
@@ -135,7 +139,7 @@ async fn commit_unused_dots(two_phase: Arc<TwoPhase>) {
     drop(
         proposal::replicate_and_apply_step(
             &two_phase.consensus,
-            deltas.collect(),
+            parts.iter().map(|it| (*it, nothing(it))).collect(),
             Default::default(),
             contents,
             Quorum::PLAIN,

@@ -336,7 +336,6 @@ impl<'a> TwoPhaseCommit<'a> {
                 &fenced,
                 &own,
             )?;
-            let intents = Vec::from_iter(intents.into_iter().map(|(intent, _)| intent));
             let needs_more = |it: &&Intent| {
                 it.parts()
                     .any(|part| exceeds_majority(&self.two_phase.core, part.region, self.quorum))

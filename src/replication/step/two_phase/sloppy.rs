@@ -210,7 +210,7 @@ pub(crate) async fn apply_and_replicate(
     for delta in &mut deltas {
         apply::drop_patches_with_stale_base(&consensus.replica, delta);
     }
-    apply::apply_committed_deltas(consensus, &deltas, None).await?;
+    apply::apply_committed_parts(consensus, Vec::from_iter(&deltas), None).await?;
     // The intent is removed once all its parts are delivered, so from then on this copy must survive a power cut.
     if !calls::try_sync_commit_to_disk(consensus, consensus.replica.committer().last_submitted())
         .await

@@ -1,0 +1,222 @@
+//! Tests that a draft's edits, which are undone in place and committed as they are, give what merging their delta gives.
+
+use std::cell::RefCell;
+
+use super::*;
+use crate::AccessRequest;
+use crate::step::StepScope;
+use redynamo_causality::{KindSummary, Stamp};
+use redynamo_model::PartChanges;
+use redynamo_model::element_edits::MAX_COPIED_VALUE_BYTES;
+
+/// A command, and whether it fails after its changes.
+type Command = (Verb, &'static str, bool);
+
+#[derive(Debug, Clone, Copy)]
+enum Verb {
+    Put(u64, usize),
+    Remove(u64),
+    Increment(u64),
+    Score(u64, u64),
+    Expire(u64),
+    Refill(u64),
+    Delete,
+    DeleteTwice,
+    Rename,
+    Set,
+}
+
+fn draw_commands(rng: &mut Rng, most: u64) -> Vec<Command> {
+    let draw = |rng: &mut Rng| {
+        let field = rng.below(4);
+        let verb = match rng.below(21) {
+            0..=5 => Verb::Put(field, rng.below(3) as usize),
+            6 => Verb::Put(field, MAX_COPIED_VALUE_BYTES + 1),
+            7..=9 => Verb::Remove(field),
+            10..=11 => Verb::Increment(field),
+            12..=13 => Verb::Score(field, rng.below(3)),
+            14 => Verb::Expire(field),
+            15..=16 => Verb::Refill(rng.below(12)),
+            17 => Verb::Delete,
+            18 => Verb::Rename,
+            19 => Verb::DeleteTwice,
+            _ => Verb::Set,
+        };
+        (verb, KEYS[rng.below(2) as usize], rng.chance(0.3))
+    };
+    (0..=rng.below(most)).map(|_| draw(rng)).collect()
+}
+
+fn perform(draft: &mut Draft, verb: Verb, key: &str) -> Result<(), Fault> {
+    let (name, key) = (key, key.as_bytes());
+    let field = |number: u64| with_hash_prefix(number.to_string().as_bytes());
+    let put = |draft: &mut Draft, number, len| {
+        draft.open_key_for_write(key, Kind::Hash)?;
+        let (value, ttl) = (vec![b'1'; len].into(), Ttl::Set(Deadline::Never));
+        draft.put_element(key, Kind::Hash, &field(number), value, ttl)
+    };
+    match verb {
+        Verb::Put(number, len) => drop(put(draft, number, len)?),
+        Verb::Remove(number) => drop(draft.remove_element(key, Kind::Hash, &field(number))?),
+        Verb::Increment(number) => {
+            draft.open_key_for_write(key, Kind::Hash)?;
+            drop(draft.increment_element(key, Kind::Hash, &field(number), 1));
+        }
+        Verb::Score(number, score) => {
+            draft.open_key_for_write(key, Kind::Zset)?;
+            draft.update_score(key, &field(number), |_| Some(score as f64))?;
+        }
+        Verb::Expire(number) => {
+            draft.set_element_deadline(key, Kind::Hash, &field(number), Deadline::At(1 << 40))?;
+        }
+        Verb::Refill(count) => {
+            draft.remove(key)?;
+            (0..count).try_for_each(|number| put(draft, number, 1).map(drop))?;
+        }
+        Verb::Delete => drop(draft.remove(key)?),
+        Verb::DeleteTwice => {
+            draft.remove(key)?;
+            (20..26).try_for_each(|number| put(draft, number, 1).map(drop))?;
+            draft.remove(key)?;
+        }
+        Verb::Rename if draft.exists(b"a")? => draft.rename(b"a", b"b")?,
+        Verb::Rename => {}
+        Verb::Set => write(draft, name, "v")?,
+    }
+    Ok(())
+}
+
+/// Runs commands as a transaction does. Those that fail are either run and undone, or left out.
+fn transact(draft: &mut Draft, commands: &[Command], runs_failing: bool) -> Result<(), Fault> {
+    for &(verb, key, fails) in commands {
+        draft.editor().set_savepoint();
+        if fails && !runs_failing {
+            continue;
+        }
+        match perform(draft, verb, key) {
+            Ok(()) if !fails => {}
+            Ok(()) | Err(Fault::WrongKind) => draft.editor().roll_back(),
+            Err(fault) => return Err(fault),
+        }
+    }
+    Ok(())
+}
+
+fn evaluate(replica: &Replica, commands: &[Command]) -> Option<PartChanges> {
+    let scope = StepScope {
+        db: REGION.db,
+        databases: 1,
+        regions: [REGION].into(),
+        demand: AccessRequest::WHOLE_REGION,
+        now: &|| 0,
+    };
+    let change = |draft: &mut Draft| transact(draft, commands, true);
+    let evaluator = replica.evaluator();
+    let evaluated = evaluator.evaluate_step_to_parts(scope, &RefCell::default(), change);
+    evaluated.unwrap().1.pop()
+}
+
+fn write_unfenced(replica: &Replica, commands: &[Command], runs_failing: bool) -> Option<Delta> {
+    let outgoing = run(replica, |draft| transact(draft, commands, runs_failing));
+    outgoing.unwrap().1.map(|it| it.0)
+}
+
+/// Leaves out hidden rows. Whether they are removed at once or purged later depends on what is cached.
+fn all_rows(replica: &Replica) -> Vec<(Bytes, Vec<Version>, Vec<KindSummary>)> {
+    replica.committer.commit_pending();
+    let reader = replica.reader();
+    let read = |row: Bytes| {
+        let cell = reader.read_cell(REGION, &row).unwrap();
+        let parts = cell.summary().map(|it| it.parts.to_vec());
+        (row, cell.versions().to_vec(), parts.unwrap_or_default())
+    };
+    let rows = reader
+        .stored_row_keys(REGION)
+        .unwrap()
+        .into_iter()
+        .map(read);
+    rows.filter(|it| !it.1.is_empty() || !it.2.is_empty())
+        .collect()
+}
+
+fn assert_equal(twins: [&Replica; 2], seed: u64) {
+    let [one, other] =
+        twins.map(|it| (all_rows(it), it.regions.lock(REGION).root_and_clock_hash()));
+    assert_eq!(one, other, "seed {seed}");
+}
+
+/// Returns each row's values, and when they were written. Dots may differ, since a removal takes one for each row that was read.
+fn values(replica: &Replica) -> Vec<(Bytes, Stamp, Bytes, Deadline)> {
+    let visible = |(row, versions, _): (Bytes, Vec<Version>, _)| {
+        let visible = VisibleRow::from_versions(&versions, 0)?;
+        let value = visible.resolved_value().inline_bytes().clone();
+        let stamp = versions.iter().map(|it| it.stamp).max()?;
+        Some((row, stamp, value, visible.deadline()))
+    };
+    all_rows(replica).into_iter().filter_map(visible).collect()
+}
+
+#[test]
+fn an_undone_command_leaves_no_trace_in_its_draft_or_in_the_delta() {
+    for seed in 0..300 {
+        let rng = &mut Rng::new(seed);
+        let ((_, undoing), (_, skipping), (_, peer)) = (new(1), new(1), new(2));
+        for _ in 0..20 {
+            let commands = draw_commands(rng, 8);
+            let sent = write_unfenced(&undoing, &commands, true);
+            let expected = write_unfenced(&skipping, &commands, false);
+            assert_eq!(
+                sent.is_some(),
+                expected.is_some(),
+                "seed {seed}: {commands:?}"
+            );
+            assert_eq!(
+                values(&undoing),
+                values(&skipping),
+                "seed {seed}: {commands:?}"
+            );
+            sent.inspect(|sent| apply(&peer, sent));
+            assert_equal([&undoing, &peer], seed);
+        }
+    }
+}
+
+#[test]
+fn committing_a_step_equals_merging_its_delta_whatever_has_overtaken_it() {
+    for seed in 0..300 {
+        let rng = &mut Rng::new(seed);
+        let ((_, committing), (_, merging), (_, peer)) = (new(1), new(1), new(2));
+        let twins = [&committing, &merging];
+        for _ in 0..20 {
+            let commands = draw_commands(rng, 6);
+            let [Some(part), _] = twins.map(|it| evaluate(it, &commands)) else {
+                continue;
+            };
+            let delta = part.to_delta();
+            // What may come during the step's round trip.
+            let others = draw_commands(rng, 2);
+            match rng.below(10) {
+                0..=1 => {
+                    let sent = write_unfenced(&peer, &others, false);
+                    sent.inspect(|sent| twins.iter().for_each(|it| apply(it, sent)));
+                }
+                2 => {
+                    let [sent, _] = twins.map(|it| write_unfenced(it, &others, false));
+                    sent.inspect(|sent| apply(&peer, sent));
+                }
+                3 => twins.iter().for_each(|it| apply(it, &delta)),
+                4 => twins.iter().for_each(|it| sweep(it)),
+                5 if rng.chance(0.3) => {
+                    for replica in twins {
+                        replica.clear_region(REGION, false, |_| ()).unwrap();
+                    }
+                }
+                _ => {}
+            }
+            committing.apply_own_part(part, 0).unwrap();
+            apply(&merging, &delta);
+            apply(&peer, &delta);
+            assert_equal(twins, seed);
+        }
+    }
+}
