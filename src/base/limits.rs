@@ -22,6 +22,7 @@
 //! | requests queued behind large work | 65,536 | refused; anti-entropy repairs |
 //! | deltas replicated after their reply | 65,536, or 128 MiB | dropped; anti-entropy repairs |
 //! | changes waiting for the store | 64 MiB | clients and peers are not read |
+//! | committed steps waiting in the lanes | 8 per lane | peers are not read |
 //! | changes waiting for the search indexes | a quarter of a second's work, and 4,096 | writers of documents wait |
 //! | requests to one peer | 64 MiB unsent, 65,536 unanswered | fail at once, as not sent |
 //! | answers to one peer | 16 MiB | its requests are not read |
@@ -102,6 +103,9 @@ pub const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 
 /// The maximum bytes of the changes that are still being replicated after their reply: see [`MAX_FAN_OUTS_BEHIND`].
 pub const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
+
+/// The maximum number of committed steps that wait in a lane, on average. Beyond that, a node reads no more of its peers' requests.
+pub const MAX_WAITING_JOBS_PER_LANE: usize = 8;
 
 /// The maximum number of keys and elements that `SWAPDB` moves, since it holds them in memory and blocks other commands.
 pub const MAX_SWAPPED_ROWS: usize = 250_000;

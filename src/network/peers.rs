@@ -229,7 +229,7 @@ async fn serve_peer(
                 // Look up the current `Node` for each request. A reference held for the whole connection would keep a failed
                 // store from being closed and reopened.
                 let node = current.get();
-                node.replica().wait_for_commit_queue().await;
+                node.wait_for_room_for_requests().await;
                 answers.wait_for_capacity().await;
                 let began = Instant::now();
                 answer_request(&node, member.id, frame.id, request, &answers);

@@ -62,6 +62,7 @@ use self::missed_updates::MissedUpdates;
 pub use self::role_watch::CoordinatorChange;
 use self::services::batches::DelayedAnswers;
 use self::services::intents;
+use self::services::lanes::ApplyLanes;
 pub use self::verify::SyncAge;
 pub(crate) use self::verify::SyncSchedule;
 use self::watch::{MonitoredEnv, SharedFailureDetector};
@@ -99,6 +100,8 @@ pub struct NodeOptions {
     pub sync_interval: Duration,
     /// If set, a node that joins a cluster with data gets no partitions until an operator commits the layout change.
     pub joins_staged: bool,
+    /// How many lanes apply the steps of other coordinators side by side.
+    pub lanes: usize,
     /// The local backup directory.
     pub backups: PathBuf,
 }
@@ -117,6 +120,7 @@ impl Default for NodeOptions {
             max_skew: Duration::from_millis(500),
             sync_interval: Duration::from_secs(10),
             joins_staged: false,
+            lanes: 1,
             backups: PathBuf::new(),
         }
     }
@@ -140,6 +144,7 @@ pub struct Node {
     missed_updates: MissedUpdates,
     delayed: DelayedAnswers,
     concluding: intents::ResolvingIntents,
+    lanes: ApplyLanes,
     described_by: OnceLock<Weak<dyn StatusSource>>,
 }
 
@@ -218,6 +223,8 @@ impl Node {
         let gossip = Gossip::new(&core, &liveness, &members, &leadership);
         let sync_schedule = SyncSchedule::new(&core);
         let handoff = Handoff::new(&core);
+        let env = core.env.clone();
+        let lanes = ApplyLanes::new(core.options.lanes, Arc::new(move |task| env.spawn(task)));
         Arc::new(Node {
             layout: LayoutChanges::new(&core, &liveness, &members),
             catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
@@ -228,6 +235,7 @@ impl Node {
             missed_updates: MissedUpdates::new(),
             delayed: DelayedAnswers::default(),
             concluding: Default::default(),
+            lanes,
             described_by: OnceLock::new(),
             core,
             liveness,

@@ -727,6 +727,7 @@ fn register_new_incarnation(membership: &mut Membership, mut me: Member) -> Resu
 
 fn node_options(config: &Config) -> NodeOptions {
     NodeOptions {
+        lanes: config.io_threads.unwrap_or_else(io_threads),
         databases: database_count(config),
         read_quorum: config.read_quorum,
         write_quorum: config.write_quorum,

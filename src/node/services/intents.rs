@@ -72,7 +72,8 @@ fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: IntentPart, committed
     let Some(intent) = node.replica().intents().get(&id) else {
         return;
     };
-    // Poll the future once before spawning it, so that a small intent is applied before the peer's next request is handled.
+    // Poll the future once before spawning it, so that a small intent is applied, or queued in its lanes, before the peer's next
+    // request is handled.
     let mut concluding = finish_intent(node.clone(), Some(from), intent, committed).boxed();
     if (&mut concluding).now_or_never().is_none() {
         node.env.spawn(concluding);
@@ -137,7 +138,10 @@ async fn finish_intent(
     let executor = &node.executor;
     let applying = async {
         match calls::decode_intent_deltas(executor.step_engine().consensus(), &intent).await {
-            Ok(deltas) => apply_intent_deltas(&node, reporter, deltas).await,
+            Ok(deltas) => {
+                let apply = |share| apply_intent_deltas(node.clone(), reporter, share);
+                node.lanes.apply(deltas, apply).await
+            }
             Err(_) => false,
         }
     };
@@ -171,10 +175,11 @@ async fn finish_intent(
 /// Applies the deltas of a committed intent, and returns whether all succeeded. Missing rows that a delta depends on are fetched
 /// from `reporter`, or else from the coordinator of that delta's region: the intent's regions may no longer share their owners.
 async fn apply_intent_deltas(
-    node: &Arc<Node>,
+    node: Arc<Node>,
     reporter: Option<NodeId>,
     deltas: Vec<Delta>,
 ) -> bool {
+    let node = &node;
     let rows = deltas.iter().flat_map(|it| &it.rows).flat_map(|(row, _)| {
         RowKey::head_of(row)
             .filter(|head| head != row)

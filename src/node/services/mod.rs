@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A request takes effect before [`Node::answer_peer_request`] returns, in the order of arrival. The returned future only waits for the
-//! disk or for other nodes. The exception is [large work](redynamo_replication::shared::large).
+//! disk or for other nodes. The exceptions are [large work](redynamo_replication::shared::large), and the outcome of a step,
+//! which is applied in [`lanes`].
 
 pub(super) mod batches;
 mod client_service;
@@ -17,6 +18,7 @@ mod delta_service;
 mod fetch_service;
 mod forwarded;
 pub(super) mod intents;
+pub(super) mod lanes;
 mod large_service;
 mod rows;
 mod sync_service;
@@ -50,6 +52,12 @@ impl Node {
         request: Request,
     ) -> PendingResponse {
         inbound::answer_peer_request(self, from, request)
+    }
+
+    /// Waits while this node has too much of its peers' writes left to store or to apply.
+    pub async fn wait_for_room_for_requests(&self) {
+        self.replica().wait_for_commit_queue().await;
+        self.lanes.wait_for_room().await;
     }
 
     /// Whether handling a request may be slow, so that later requests such as pings must not wait for it. This covers all

@@ -624,6 +624,7 @@ fn options(rng: &mut Rng, read_quorum: u8, write_quorum: u8, strict: bool) -> No
             if rng.chance(0.3) { 100 } else { 500 } + rng.below(2_000),
         ),
         joins_staged: false,
+        lanes: 1 + Rng::new(rng.clone().next_u64() ^ 0x1a9e).below(4) as usize,
         backups: std::path::PathBuf::new(),
     }
 }
