@@ -37,24 +37,24 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ("INCR visits", [10, 117, 1, 74, 1, 5]),
     (
         "MULTI\nHSET login:# a 1 b 2 c 3\nEXPIRE login:# 600\nSADD team #\nEXEC",
-        [57, 450, 1, 437, 6, 15],
+        [57, 450, 1, 320, 6, 14],
     ),
     (
         "HGETALL login:#\nEXPIRE login:# 600",
-        [21, 189, 1, 305, 1, 12],
+        [16, 189, 1, 182, 1, 11],
     ),
     (
         "ZINCRBY scores 1 player\nZREVRANK scores player",
-        [28, 284, 1, 644, 3, 18],
+        [26, 284, 1, 582, 3, 18],
     ),
     (
         "RPUSH ready #\nLMOVE ready busy LEFT RIGHT\nLREM busy 1 #",
-        [90, 321, 1, 604, 4, 34],
+        [89, 321, 1, 485, 4, 30],
     ),
     (
         "EVAL redis.call('RPUSH',KEYS[1],ARGV[1]);redis.call('LMOVE',KEYS[1],KEYS[2],'LEFT','RIGHT');\
          redis.call('LREM',KEYS[2],1,ARGV[1]) 2 ready busy #",
-        [91, 202, 1, 283, 0, 17],
+        [91, 202, 1, 263, 0, 15],
     ),
     ("EVAL return(1) 0", [19, 0, 0, 0, 0, 0]),
     // A command's arguments, a collection as its reply, and the libraries.
@@ -64,7 +64,7 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ),
     (
         "EVAL return(redis.call('HGETALL',KEYS[1])) 1 login:#",
-        [43, 0, 0, 216, 0, 7],
+        [39, 0, 0, 93, 0, 6],
     ),
     (
         "EVAL return(cjson.encode(cmsgpack.unpack(cmsgpack.pack(cjson.decode(ARGV[1]))))) 0 {\"a\":[1,2,3],\"b\":\"#\"}",
@@ -75,31 +75,31 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ("INFO replication", [20, 0, 0, 0, 0, 0]),
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one STREAMS feed >",
-        [108, 526, 1, 960, 8, 29],
+        [96, 526, 1, 719, 8, 27],
     ),
     // Hundreds of entries are pending by now.
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one CLAIM 600000 STREAMS feed >",
-        [127, 547, 1, 1381, 8, 32],
+        [115, 547, 1, 1127, 8, 30],
     ),
     (
         "JSON.SET user:# $ {\"a\":[1,2,3],\"b\":\"c\"}\nJSON.GET user:#",
-        [77, 424, 1, 1013, 7, 22],
+        [69, 424, 1, 833, 7, 21],
     ),
     (
         "JSON.SET row:# $ [1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16]",
-        [82, 971, 1, 1552, 18, 22],
+        [68, 971, 1, 1004, 18, 21],
     ),
     ("JSON.GET row:1000", [3, 0, 0, 38, 0, 6]),
-    ("BF.ADD seen #", [59, 526, 1, 1145, 3, 16]),
+    ("BF.ADD seen #", [54, 526, 1, 864, 3, 16]),
     // These come last, because the flushes that they cause would outlast all samples of a small command.
     (
         "JSON.SET embedding:# $ [~0.5]",
-        [2672, 45179, 2, 49509, 770, 774],
+        [1912, 45179, 2, 19018, 770, 773],
     ),
     (
         "JSON.SET wide:# $ [~~0.5]",
-        [5273, 90629, 2, 91679, 1537, 1542],
+        [3740, 90629, 2, 38188, 1537, 1541],
     ),
 ];
 
@@ -107,9 +107,9 @@ const COSTS: [(&str, [usize; 6]); 24] = [
 /// coordinator, and at a node that forwards it and stores a copy.
 const CLUSTER_COSTS: [(&str, usize, [[usize; 4]; 2]); 4] = [
     ("GET page:#", 32, [[3, 0, 1, 0], [24, 1, 3, 0]]),
-    ("SET page:# value", 32, [[467, 4, 3, 0], [289, 2, 4, 0]]),
+    ("SET page:# value", 32, [[336, 4, 3, 0], [261, 2, 4, 0]]),
     ("GET page:#", 1, [[2, 0, 1, 0], [15, 1, 3, 0]]),
-    ("SET page:# value", 1, [[88, 4, 3, 0], [51, 2, 4, 0]]),
+    ("SET page:# value", 1, [[84, 4, 3, 0], [50, 2, 4, 0]]),
 ];
 
 fn counts() -> [usize; 6] {
