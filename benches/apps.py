@@ -3,12 +3,14 @@
 
     benches/apps.py --on redis1,1 cache logins       one node beside Redis
     benches/apps.py --on redis3,3 --rate 6000 steady three beside Redis with two replicas, at a fixed rate
+    benches/apps.py --on waiting3,kvrocks1,3         beside Redis whose clients WAIT for one replica, and Kvrocks from the PATH
+    benches/apps.py --on 3,3+threads record          with four serving threads
     benches/apps.py --on 3,4,5 --apart 450 jobs      what further nodes cost, with 1 ms between them
     benches/apps.py --on 3,3+archive cache           what the archive costs
     benches/apps.py --on 3,3+link --rate 6000 cache  what a site that follows, 80 ms away, costs the home; and its lag
 
-Prints medians, and their ratios to those of the first store. CPU is in microseconds an operation: of all processes, and of the
-busiest. Nodes have their default settings, and clients use all of them. Redis has `appendonly yes`, and its clients do not WAIT.
+Prints medians, and their ratios to those of the first store. CPU is in microseconds an operation: of all processes, of the
+busiest, and of the busiest thread. Nodes have their default settings, and clients use all of them. Redis has `appendonly yes`.
 The loads are in benches/apps.rs; bullmq, bull and bee-queue are those of benches/steps.mjs.
 """
 
@@ -31,20 +33,22 @@ import libraries
 import nodes
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-LOADS = ["cache", "mget", "logins", "limiter", "lock", "jobs", "board", "stream", "counter", "bullmq"]
+LOADS = ["cache", "mget", "logins", "limiter", "lock", "jobs", "board", "stream", "counter", "record", "tags", "bullmq"]
 PREFIXES = {"bullmq": "bull", "bull": "bull", "bee-queue": "bq"}
-COLUMNS = ["a second", "CPU", "busiest", "p50 ms", "p99 ms", "p99.9 ms"]
+COLUMNS = ["a second", "CPU", "busiest", "thread", "p50 ms", "p99 ms", "p99.9 ms"]
 
 
 class Store:
     def __init__(self, name: str, stack: contextlib.ExitStack, options: argparse.Namespace) -> None:
         self.name, self.options = name, options
-        count = int(name.removeprefix("redis").partition("+")[0])
+        self.kind, number = re.findall(r"([a-z]*)(\d+)", name)[0]
+        count = int(number)
         folders = [stack.enter_context(tempfile.TemporaryDirectory(prefix="redynamo-apps-")) for _ in range(count)]
         self.follower: Store | None = None
         self.lags_ms: list[float] = []
         self.servers: list[nodes.Server] = []
-        self.ports = self.start_redis(stack, folders) if name.startswith("redis") else self.start_nodes(stack, folders)
+        start = {"redis": self.start_redis, "waiting": self.start_redis, "kvrocks": self.start_kvrocks, "": self.start_nodes}
+        self.ports = start[self.kind](stack, folders)
         if "+archive" in name:
             nodes.ask(self.ports[0], "CONFIG SET archive-keep 1d")
         if "+link" in name:
@@ -77,6 +81,14 @@ class Store:
         primary.wait_for("replicas", lambda: nodes.ask(primary.port, "INFO replication").count(b"online") == len(folders) - 1)
         return [primary.port]
 
+    def start_kvrocks(self, stack: contextlib.ExitStack, folders: list[str]) -> list[int]:
+        port, [folder] = nodes.free_base(1), folders
+        # It would start eight workers, and refuse the keys that the scripts of queues make up.
+        settings = ["--workers", os.cpu_count(), "--lua-strict-key-accessing", "no"]
+        words = ["kvrocks", "--bind", "127.0.0.1", "--port", port, "--dir", folder, *settings]
+        self.servers.append(stack.enter_context(nodes.Server(words, port)))
+        return [port]
+
     def start_nodes(self, stack: contextlib.ExitStack, folders: list[str]) -> list[int]:
         first, options = nodes.free_base(len(folders)), self.options
         ports, host = list(range(first, first + len(folders))), "127.0.0.2" if options.apart else "127.0.0.1"
@@ -86,7 +98,8 @@ class Store:
         for port, folder in zip(ports, folders, strict=True):
             words = [options.binary, "--bind", "127.0.0.1", "--port", port, "--dir", folder, "--cluster-announce-ip", host]
             joins = ["--join", f"{host}:{first + 10000}"] if self.servers else []
-            self.servers.append(stack.enter_context(nodes.Node([*words, *joins], port, os.devnull)))
+            threads = ["--io-threads", "4"] if "+threads" in self.name else []
+            self.servers.append(stack.enter_context(nodes.Node([*words, *joins, *threads], port, os.devnull)))
         for port in ports:
             subprocess.run([options.binary, "wait", "--port", str(port)], check=True, capture_output=True, timeout=nodes.PATIENCE)
             time.sleep(0.5)
@@ -98,9 +111,18 @@ class Store:
     def cpu_micros(self) -> list[float]:
         return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) * 1e6 / os.sysconf("SC_CLK_TCK") for stat in self.proc("stat")]
 
+    def thread_micros(self) -> dict[pathlib.Path, float]:
+        micros = {}
+        for server in self.servers:
+            for file in pathlib.Path(f"/proc/{server.process.pid}/task").glob("*/schedstat"):
+                # A thread may end meanwhile.
+                with contextlib.suppress(OSError):
+                    micros[file] = int(file.read_text().split()[0]) / 1000
+        return micros
+
     def measure(self, load: str) -> list[float]:
         """Returns a figure for each of COLUMNS; none for the latencies of a queue library."""
-        options, before = self.options, self.cpu_micros()
+        options, before, threads = self.options, self.cpu_micros(), self.thread_micros()
         latencies: list[float] = []
         probe = threading.Thread(target=self.probe_lag, args=(self.follower, time.monotonic() + options.seconds), daemon=True)
         if self.follower:
@@ -114,12 +136,14 @@ class Store:
         else:
             words = [options.generator, "--ports", ",".join(map(str, self.ports)), "--load", load, "--seconds", options.seconds]
             clients = options.clients * (len(self.ports) if options.each else 1)
+            words += ["--wait", 1] if self.kind == "waiting" else []
             count, *latencies = self.figures_of([*words, "--clients", clients, *(["--rate", options.rate] if options.rate else [])])
             rate = count / options.seconds
         spent = [(after - earlier) / count for earlier, after in zip(before, self.cpu_micros(), strict=True)]
+        thread = max(micros - threads.get(file, 0) for file, micros in self.thread_micros().items()) / count
         if self.follower:
             probe.join(nodes.PATIENCE)
-        return [rate, sum(spent), max(spent), *latencies]
+        return [rate, sum(spent), max(spent), thread, *latencies]
 
     def figures_of(self, words: list[object], **variables: str) -> list[float]:
         limit = self.options.seconds + nodes.PATIENCE
@@ -134,7 +158,7 @@ def build_generator() -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("loads", nargs="*", default=LOADS)
-    parser.add_argument("--on", default="redis1,1", help="numbers of nodes, with `redis` before those of Redis")
+    parser.add_argument("--on", default="redis1,1", help="numbers of nodes, with `redis`, `waiting` or `kvrocks` before those of a peer")
     parser.add_argument("--redis", default="redis-server")
     parser.add_argument("--binary", default=str(ROOT / "target/release/redynamo"))
     parser.add_argument("--generator", help="a build of benches/apps.rs")
@@ -145,6 +169,8 @@ def main() -> None:
     parser.add_argument("--rate", type=int, help="operations a second")
     parser.add_argument("--apart", type=int, help="the delay of a message between nodes, in microseconds")
     options = parser.parse_args()
+    if "waiting" in options.on and PREFIXES.keys() & options.loads:
+        parser.error("queue libraries do not WAIT: name other loads for `waiting`")
     options.generator = options.generator or build_generator()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     # The settings of tests would add assertions and threads.

@@ -1,7 +1,7 @@
 //! The load generator and the slow network of `benches/apps.py`.
 //!
 //! ```text
-//! apps --ports 6379,6380 --load NAME [--seconds 5] [--clients 50] [--rate OPERATIONS_A_SECOND]
+//! apps --ports 6379,6380 --load NAME [--seconds 5] [--clients 50] [--rate OPERATIONS_A_SECOND] [--wait REPLICAS]
 //! apps --ports 16379,16380 --delay MICROSECONDS
 //! ```
 //!
@@ -18,6 +18,8 @@ use std::{sync::mpsc, thread};
 use futures_util::future::join_all;
 use redynamo::base::rng::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+const READS: [&str; 5] = ["GET ", "MGET ", "HGETALL ", "SMEMBERS ", "ZRANGE "];
 
 const SCRIPTS: [&str; 4] = [
     // A sliding window of one second.
@@ -47,6 +49,8 @@ struct Load {
     end: Instant,
     /// The time from one operation of a client to its next; `None` to send it at once.
     period: Option<Duration>,
+    /// The number of replicas to `WAIT` for after an operation that writes.
+    wait: Option<String>,
 }
 
 fn main() {
@@ -79,6 +83,7 @@ fn main() {
             .collect(),
         end: Instant::now() + Duration::from_secs_f64(number("--seconds").unwrap_or(5.0)),
         period: number("--rate").map(|rate| Duration::from_secs_f64(clients / rate)),
+        wait: text("--wait").cloned(),
     };
     let clients = ports
         .iter()
@@ -117,7 +122,7 @@ impl Load {
         let mut any = || rng.below(keys) * rng.below(keys) / keys;
         let (key, now) = (any(), UNIX_EPOCH.elapsed().unwrap().as_millis());
         let [limit, unlock, enqueue, work] = &self.hashes;
-        match (&self.name[..], percent) {
+        let commands = match (&self.name[..], percent) {
             ("cache", 10..) | ("steady", 40..) => format!("GET page:{key}"),
             ("mget", 20..) => {
                 (0..20).fold("MGET".into(), |line, _| format!("{line} page:{}", any()))
@@ -145,7 +150,23 @@ impl Load {
                 "XADD feed * body {value}\nXREADGROUP GROUP readers one COUNT 1 NOACK STREAMS feed >"
             ),
             ("counter", _) => "INCR visits".into(),
+            ("record", 50..) => format!("HGETALL order:{key}"),
+            ("record", _) => (0..20).fold(format!("HSET order:{key}"), |line, field| {
+                format!("{line} column{field} {}", any())
+            }),
+            ("tags", 50..) => format!("SMEMBERS labels:{key}"),
+            ("tags", _) => {
+                let labels = String::from_iter((0..30).map(|_| format!(" {}", any())));
+                format!("MULTI\nDEL labels:{key}\nSADD labels:{key}{labels}\nEXEC")
+            }
             (other, _) => panic!("no such load: {other}"),
+        };
+        let is_read = |line: &str| READS.iter().any(|name| line.starts_with(name));
+        match &self.wait {
+            Some(replicas) if !commands.lines().all(is_read) => {
+                format!("{commands}\nWAIT {replicas} 0")
+            }
+            _ => commands,
         }
     }
 }
