@@ -20,6 +20,8 @@ use redynamo_resp::Reply;
 use redynamo_resp::client_side::encode_command;
 use redynamo_tls::Stream;
 
+/// The two causes look alike from here.
+const CLOSED_UNANSWERED: &str = "the connection was closed unanswered: a proxy has no node behind it, or a TLS port needs 'tls'";
 const MAX_LINE_BYTES: u64 = 4096;
 /// Far more than the frames of one answer.
 const MAX_ANSWER_BYTES: usize = 256 << 20;
@@ -85,8 +87,7 @@ impl TcpSiteConnection {
                 ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
             );
             let may_need_tls = is_closed && !self.has_answered && !self.stream.get_ref().is_tls();
-            let hint = may_need_tls
-                .then(|| io::Error::other("the connection was closed; a TLS port needs 'tls'"));
+            let hint = may_need_tls.then(|| io::Error::other(CLOSED_UNANSWERED));
             SiteError::Unreachable(self.address.clone(), hint.unwrap_or(error))
         })?;
         self.has_answered = true;
