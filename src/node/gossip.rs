@@ -188,14 +188,17 @@ impl Gossip {
             .note_unavailable_reported_by(peer, self.liveness.now(), misses);
     }
 
+    /// Returns whether the peer's last ping or answer had the membership that this node has now.
+    pub(super) fn has_same_membership(&self, peer: NodeId) -> bool {
+        let own = self.members.digest().members;
+        self.memberships.lock().get(&peer) == Some(&own)
+    }
+
     /// Pings the live peers that are not known to have this node's membership, and returns one that still is not.
     pub(super) async fn find_uninformed_peer(self: &Arc<Self>) -> Option<NodeId> {
         let uninformed = || {
-            let (own, mut peers) = (
-                self.members.digest().members,
-                self.core.live_peers_except(self.core.me),
-            );
-            peers.retain(|peer| self.memberships.lock().get(peer) != Some(&own));
+            let mut peers = self.core.live_peers_except(self.core.me);
+            peers.retain(|peer| !self.has_same_membership(*peer));
             peers
         };
         join_all(uninformed().into_iter().map(|it| self.clone().ping(it))).await;

@@ -51,6 +51,8 @@ VARIANTS = {
         ("src/replication/shared/task.rs", "site.check_loaded(self)?;", "if !WRONG { @ }")]),
     "parts-do-not-wait-for-all-nodes": Variant("sites::follower::a_node_that_misses", [
         ("src/node/sites/receiving.rs", "self.announce_partial(self.required_link()?, true).await;", "@ if WRONG { return Ok(()); }")]),
+    "a-returning-node-gets-rows-of-a-part": Variant("sites::follower::a_node_that_returns", [
+        ("src/node/services/mod.rs", "if would_show_part_of_batch(self, &request)", "@ && !WRONG")]),
     "a-batch-leaves-before-the-sync": Variant("sites::a_home_that_loses_power", [
         ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
     "an-unconfirmed-cut-is-a-moment": Variant("archive::a_cut_whose_pause", [

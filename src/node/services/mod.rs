@@ -31,14 +31,14 @@ use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
 use crate::Node;
-use redynamo_base::id::{NodeId, Region};
+use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::metrics;
 use redynamo_model::Fault;
 use redynamo_peer::env::blocking;
 use redynamo_peer::response::{failure_response, refuse, respond_now};
 use redynamo_peer::{
-    ClientRequest, ClusterRequest, CommandRequest, FetchRequest, LargeRequest, PeerRefusal,
-    PendingResponse, Request, Response, SyncRequest, TermRequest,
+    Action, ClientRequest, ClusterRequest, CommandRequest, FetchRequest, LargeRequest, PeerRefusal,
+    PendingResponse, Query, Request, Response, StepRequest, SyncRequest, TermRequest,
 };
 use redynamo_replication::routing::Router;
 use redynamo_replication::routing::inbound::{self, RequestHandler};
@@ -97,6 +97,10 @@ impl RequestHandler for Node {
             // A script holds a region that the request needs. Refuse, since waiting would block a thread and the peer can ask
             // other replicas.
             return refuse(PeerRefusal::HeldByScript);
+        }
+        if would_show_part_of_batch(self, &request) && !self.gossip.has_same_membership(from) {
+            // The sender was down when this site stopped serving reads, and may still serve them. See rule 35 (links).
+            return refuse(PeerRefusal::failed("this site has only a part of a batch"));
         }
         if !self.view().is_member(from)
             && self.members.was_removed(from)
@@ -194,6 +198,31 @@ fn respond_after_blocking_work<E: Display>(
         response.unwrap_or(Response::Refused(PeerRefusal::Stopping))
     }
     .boxed()
+}
+
+/// Whether the sender could answer a read with the rows that it asks for, which are those of an incomplete batch from another site.
+fn would_show_part_of_batch(node: &Node, request: &Request) -> bool {
+    let site = node.executor.site();
+    let is_of_part =
+        |query: &Query| (query.row().first()).is_some_and(|db| site.is_loading(Db(*db)));
+    match request {
+        _ if !site.is_loading(Db::OWN) => false,
+        Request::Sync(SyncRequest::Row { .. } | SyncRequest::Rows(_)) => true,
+        Request::Step(step) => match &**step {
+            // After a takeover, the sender would read its own rows.
+            StepRequest::Gather { .. } => true,
+            StepRequest::QueryUnlocked { queries } => queries.iter().any(is_of_part),
+            StepRequest::Participate { action, .. } => match action {
+                Action::Lock { queries, .. }
+                | Action::LockAndReserve { queries, .. }
+                | Action::Read { queries } => queries.iter().any(is_of_part),
+                Action::LockAll { regions } => regions.iter().any(|it| site.is_loading(it.db)),
+                _ => false,
+            },
+            _ => false,
+        },
+        _ => false,
+    }
 }
 
 /// Whether a request can be handled even if the store has failed.

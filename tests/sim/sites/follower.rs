@@ -1,7 +1,7 @@
 //! Faults at the follower that random ones seldom time well enough.
 
 use redynamo::peer::{Action, ClusterRequest, Request, StepRequest};
-use simulator::net::PendingCall;
+use simulator::net::{Cut, PendingCall};
 
 use super::*;
 
@@ -53,6 +53,11 @@ fn a_node_that_misses_the_announcement_does_not_read_a_part_of_a_batch() {
     run_seeds(|seed| with_limits_of(SHRUNK_SEED, || run(seed, |_| {}, tell_one_node_late)));
 }
 
+#[test]
+fn a_node_that_returns_amid_the_parts_of_a_batch_reads_none_of_them() {
+    run_seeds(|seed| with_limits_of(SHRUNK_SEED, || run(seed, |_| {}, return_amid_parts)));
+}
+
 /// Holds a request of a step back for as long as `delay_of` says, given the longest time that is no failure.
 fn delay_steps(
     world: &World,
@@ -99,24 +104,62 @@ async fn tell_one_node_late(linked: &Linked) -> Result<(), String> {
     linked.await_following().await?;
     let follower = &linked.wan.worlds[1];
     let merging = merging_machine(follower).ok_or("no node merges")?;
-    let (net, late) = (
-        Arc::downgrade(&follower.net),
-        follower.id((merging + 1) % follower.len()),
-    );
-    let hook =
-        move |ends: (_, _), request: Request, send: &dyn Fn(&Request) -> PendingCall| match request
-        {
-            Request::Cluster(ClusterRequest::Members(_)) if [ends.0, ends.1].contains(&late) => {
-                let delay = Duration::from_secs(2);
-                net.upgrade().unwrap().call_after(delay, ends, request)
-            }
-            _ => send(&request),
-        };
-    *follower.net.interceptor.lock() = Some(Arc::new(hook));
+    delay_memberships(follower, (merging + 1) % follower.len(), 2);
     read_beside_a_large_batch(linked, 2_000).await?;
     *follower.net.interceptor.lock() = None;
     set_clocks(linked, 0, 0);
     linked.await_equal().await
+}
+
+/// Nobody waits for a node that is down. It returns once the first part is committed, and gets the membership only after
+/// it may coordinate again.
+async fn return_amid_parts(linked: &Linked) -> Result<(), String> {
+    linked.link().await?;
+    linked.await_following().await?;
+    let follower = &linked.wan.worlds[1];
+    if follower.len() < 3 {
+        return Ok(());
+    }
+    let away = linked.below(follower.len() as u64) as usize;
+    let others = || (0..follower.len()).filter(|it| *it != away);
+    let set_cut = |cut| {
+        for other in others() {
+            follower.set_cut(away, other, cut);
+            follower.set_cut(other, away, cut);
+        }
+    };
+    set_cut(Some(Cut::Refuse));
+    sleep(follower.config.options.failure_timeout * 3).await;
+    delay_memberships(follower, away, 60);
+    let returning = async {
+        let end = Instant::now() + Duration::from_secs(3);
+        let is_partial =
+            |at| (follower.node(at)).is_some_and(|it| it.0.executor.site().is_loading(MIXED));
+        while Instant::now() < end && !others().all(is_partial) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        linked.pause(100).await;
+        set_cut(None);
+    };
+    let ((), read) = tokio::join!(biased; returning, read_beside_a_large_batch(linked, 60_000));
+    *follower.net.interceptor.lock() = None;
+    read?;
+    linked.heal().await?;
+    linked.finish_workload().await
+}
+
+fn delay_memberships(world: &World, at: usize, seconds: u64) {
+    let (net, late) = (Arc::downgrade(&world.net), world.id(at));
+    let hook =
+        move |ends: (_, _), request: Request, send: &dyn Fn(&Request) -> PendingCall| match request
+        {
+            Request::Cluster(ClusterRequest::Members(_)) if [ends.0, ends.1].contains(&late) => {
+                let delay = Duration::from_secs(seconds);
+                net.upgrade().unwrap().call_after(delay, ends, request)
+            }
+            _ => send(&request),
+        };
+    *world.net.interceptor.lock() = Some(Arc::new(hook));
 }
 
 /// Reads a set at the follower at random times of the next `most_ms`, while the set arrives in parts.
