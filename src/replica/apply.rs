@@ -405,6 +405,10 @@ impl RowWriter<'_> {
         state
             .feeds
             .append_flush(range_tombstone, || self.reader.stored_row_keys(region));
+        // A logged flush stands for all former rows. One that comes late, or again from a lagging peer, spares the newer ones.
+        if !all.covers(&state.clock) {
+            state.feeds.discard();
+        }
         state.set_range_tombstone(Some(all));
         Ok(())
     }

@@ -300,7 +300,7 @@ impl RegionFeeds {
         }
     }
 
-    /// Discards the logs of new rows, because a change in them was taken back.
+    /// Discards the logs of new rows, because they cannot tell what has changed. The region is then compared.
     pub(crate) fn discard(&mut self) {
         self.for_each(FeedForm::NewRows, |log| drop(log.take()));
     }

@@ -51,6 +51,23 @@ fn a_change_that_passes_the_feed_by_has_the_region_compared() {
     assert_eq!(cut(&mut feed, &replica), None);
 }
 
+/// Another site answers a logged flush by deleting all that it has of the region.
+#[test]
+fn a_flush_that_spares_newer_rows_has_the_region_compared() {
+    let (replica, mut feed) = started(1 << 20);
+    let flush_of = |clock| Delta {
+        clear: Some(clock),
+        ..Delta::new(REGION)
+    };
+    let late = flush_of(clock(&replica));
+    set(&replica, "newer", "1");
+    assert_eq!(cut(&mut feed, &replica), Some(1));
+    apply(&replica, &late);
+    assert_eq!(cut(&mut feed, &replica), None);
+    apply(&replica, &flush_of(clock(&replica)));
+    assert_eq!(cut(&mut feed, &replica), Some(0));
+}
+
 /// Returns how many keys a feed for a Redis replica reports.
 fn changed_keys(feed: &mut BatchFeed, replica: &Replica) -> Result<usize, DirtyKeysError> {
     let mut count = 0;

@@ -25,9 +25,9 @@ pub fn is_wrong(name: &str) -> bool {
 STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
 WRITE_GATE, WRITE_BACK = "src/replication/shared/gate.rs", "src/storage/tables/write_back.rs"
 EDITS, DRAFTS = "src/model/element_edits.rs", "src/replica/apply/drafts.rs"
-KEY_TESTS, DRAFT_TESTS = "disk::key_tests", "collections::drafts"
+KEY_TESTS, DRAFT_TESTS, FEED_TESTS = "disk::key_tests", "collections::drafts", "intake::feed"
 # Unit tests, which have fixed seeds, and their crates.
-UNIT_TESTS = {KEY_TESTS: "storage", DRAFT_TESTS: "replica"}
+UNIT_TESTS = {KEY_TESTS: "storage", DRAFT_TESTS: "replica", FEED_TESTS: "replica"}
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -53,6 +53,7 @@ VARIANTS = {
         ("src/node/sites/receiving.rs", "self.announce_partial(self.required_link()?, true).await;", "@ if WRONG { return Ok(()); }")]),
     "a-returning-node-gets-rows-of-a-part": Variant("sites::follower::a_node_that_returns", [
         ("src/node/services/mod.rs", "if would_show_part_of_batch(self, &request)", "@ && !WRONG")]),
+    "a-late-flush-stands-for-all-rows": Variant(FEED_TESTS, [("src/replica/apply.rs", "if !all.covers(&state.clock)", "@ && !WRONG")]),
     "a-batch-leaves-before-the-sync": Variant("sites::a_home_that_loses_power", [
         ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
     "an-unconfirmed-cut-is-a-moment": Variant("archive::a_cut_whose_pause", [
@@ -150,7 +151,7 @@ def build(edited):
 
 
 def compile_tests():
-    targets = ["--package", "redynamo", *(f"--package=redynamo-{name}" for name in UNIT_TESTS.values()), "--lib", "--test", "sim"]
+    targets = ["--package", "redynamo", *(f"--package=redynamo-{name}" for name in set(UNIT_TESTS.values())), "--lib", "--test", "sim"]
     command = ["cargo", "test", "--locked", "--release", "--no-run", *targets]
     built = subprocess.run(command, check=False, cwd=COPY, capture_output=True, text=True)
     if built.returncode != 0:
