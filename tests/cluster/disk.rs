@@ -149,8 +149,9 @@ fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
         node.wire()
             .call(&["SET", &format!("key:{key}"), &noise(key, 100_000)]);
     }
-    disk.fill(23 << 20);
     wait_until("the node has looked at its disk", || {
+        // A flush may still free some space.
+        disk.fill(23 << 20);
         (1..24 << 20).contains(&node.figure("redynamo_disk_free_bytes"))
     });
     fails(&node, "backup b", "the disk is too full");
