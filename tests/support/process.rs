@@ -245,7 +245,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.port).collect()
     }
 
-    /// Waits until all nodes see each other alive, agree on the coordinators, and each is ready and owns
+    /// Waits until all nodes see each other alive, agree on the owners and coordinators, and each is ready and owns
     /// some keys.
     pub fn wait_until_whole(&self) {
         self.wait_until_whole_within(TIMEOUT);
@@ -285,7 +285,9 @@ impl Cluster {
                 let place = wire
                     .try_call(&["DYNAMO.WHERE", key])
                     .map_err(|error| format!("{}: {error}", node.name))?;
-                opinion.push(coordinator(&place)?);
+                // Nodes adopt a layout one by one, so the owners belong to the opinion: a node that has just learned of a new
+                // owner may still agree with the others on each coordinator that it was asked for.
+                opinion.push((coordinator(&place)?, owners(&place)));
                 everyone.extend(owners(&place));
             }
             opinions.insert(opinion);
