@@ -10,8 +10,8 @@ pub enum StoreError {
     /// The key is empty or longer than [`MAX_ROW_KEY_BYTES`]. Nothing was written, and the store remains usable.
     #[error("a row key of {0} bytes: not between 1 and {MAX_ROW_KEY_BYTES}")]
     KeyLength(usize),
-    /// The key is the one that the store reserves. Nothing was written, and the store remains usable.
-    #[error("a row key of 16 bytes 0xff is reserved")]
+    /// The store reserves the key. Nothing was written, and the store remains usable.
+    #[error("this row key is reserved for the store")]
     KeyReserved,
     /// The value exceeds 4 GiB. Nothing was written, and the store remains usable.
     #[error("a row of {0} bytes is too long")]

@@ -255,6 +255,7 @@ impl Replica {
     /// Call it a few times a second.
     pub fn run_maintenance(&self) -> Result<(), StoreError> {
         self.row_cache.free_deleted_collections();
+        self.reclaimer().free_committed_edits();
         self.policy.apply_pending()?;
         let counter = |region| self.read_region_state(region, |state| state.counter);
         let farthest = self.regions().map(counter).max().unwrap_or(0);

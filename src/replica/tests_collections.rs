@@ -737,6 +737,8 @@ fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
 
 #[path = "tests_drafts.rs"]
 mod drafts;
+#[path = "tests_purge.rs"]
+mod purge;
 #[path = "tests_ranges.rs"]
 mod ranges;
 #[path = "tests_ranks.rs"]

@@ -263,7 +263,7 @@ impl Store for DiskStore {
         is_in_memory
             || self
                 .waits
-                .look_up(head, || self.shared.tables.is_packed(head))
+                .look_up(head, || self.shared.tables.is_in_one_row(head))
                 .unwrap_or(false)
     }
 

@@ -176,6 +176,12 @@ impl Change {
         }
     }
 
+    /// Returns how many entries the change adds to the memtable's trees at most. A whole list is sorted only when it is read.
+    pub fn sorted_row_count(&self) -> usize {
+        let list = self.edit_list().filter(|list| !list.is_whole());
+        list.map_or(1, |list| list.iter().count())
+    }
+
     pub fn edit_list(&self) -> Option<EditList> {
         let list = self.value.as_ref().filter(|_| self.is_edit_list);
         list.cloned().map(EditList)

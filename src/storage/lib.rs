@@ -14,7 +14,7 @@
 //! | corruption | detected by checksum on read; in the WAL, on open | the same |
 //!
 //! Readers see rows. The store knows which rows of [`Space::Data`] belong to one key: it logs their changes as one list ([`edits`]),
-//! and keeps a small key in one stored row (`tables/pack.rs`).
+//! and packs a key into one stored row, or into blocks (`tables/key_writer.rs`).
 //!
 //! This module does not interpret values (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
 //! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync_loop`]. Only waiting for a commit is async. A
@@ -166,6 +166,9 @@ impl Change {
     /// Validates the key and the value's size. Stores call this before writing any part of a batch.
     pub fn validate(&self) -> Result<(), StoreError> {
         check_key(&self.key)?;
+        if self.space == Space::Data && tables::is_block_row(&self.key) {
+            return Err(StoreError::KeyReserved);
+        }
         // Only a long list can hold a long name.
         if self.is_edit_list && self.size_bytes() > MAX_ROW_KEY_BYTES {
             let longest = |list: EditList| list.iter().map(|edit| edit.name.len()).max();

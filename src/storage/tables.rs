@@ -9,7 +9,10 @@
 
 #[cfg(test)]
 mod assumptions;
+mod block_cache;
 mod block_size;
+mod blocks;
+mod key_writer;
 pub(super) mod manifest;
 mod merging;
 mod moving;
@@ -37,6 +40,7 @@ use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 use self::block_size::{TREES, block_bytes, detach_from_block};
+pub(super) use self::blocks::is_block_row;
 use self::moving::TreeSplits;
 pub(super) use self::reading::{FrozenTables, TablesSnapshot};
 use self::stale::StaleEstimate;
@@ -161,11 +165,7 @@ impl Tables {
 
     /// Takes a snapshot of one keyspace.
     pub(crate) fn snapshot_keyspace(&self, space: Space) -> FrozenTables {
-        FrozenTables {
-            moment: self.snapshot(),
-            trees: self.trees_by_index(space).map(Keyspace::clone),
-            space,
-        }
+        self.snapshot().frozen(self.trees_by_index(space), space)
     }
 
     /// Durably flushes a memtable to the tables, writing the flush position `marker` last. Idempotent.

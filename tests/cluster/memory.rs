@@ -89,6 +89,28 @@ pub fn long_text(len: usize) -> String {
 }
 
 #[test]
+fn an_emptied_node_gives_its_memory_back() {
+    let cluster = Cluster::of(1, &[]);
+    let (node, stem) = (&cluster.nodes[0], long_text(3_000));
+    let allocated = || node.figure("redynamo_memory_allocated_bytes");
+    let at_start = allocated();
+    let hash = |n: usize| {
+        let mut words = vec!["HSET".to_owned(), format!("hash{n}")];
+        for field in 0..20 {
+            words.extend([
+                field.to_string(),
+                stem[n % 1_000 + 100 * field..][..100].into(),
+            ]);
+        }
+        (request(&words), Value::Int(20))
+    };
+    for_each(node, 0..20_000, hash);
+    assert!(allocated() > at_start + (50 << 20));
+    assert_eq!(node.wire().say("FLUSHALL"), "OK".into());
+    eventually("the memory is free", || allocated() < at_start + (15 << 20));
+}
+
+#[test]
 fn long_members_and_key_names_can_take_more_than_maxmemory() {
     let len = 8_000;
     for is_name in [false, true] {

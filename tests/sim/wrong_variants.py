@@ -24,10 +24,11 @@ pub fn is_wrong(name: &str) -> bool {
 """
 STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
 WRITE_GATE, WRITE_BACK = "src/replication/shared/gate.rs", "src/storage/tables/write_back.rs"
+KEY_WRITER, BLOCKS, SWEEP = "src/storage/tables/key_writer.rs", "src/storage/tables/blocks.rs", "src/replica/reclaim/sweep.rs"
 EDITS, DRAFTS = "src/model/element_edits.rs", "src/replica/apply/drafts.rs"
-KEY_TESTS, DRAFT_TESTS, FEED_TESTS = "disk::key_tests", "collections::drafts", "intake::feed"
+KEY_TESTS, DRAFT_TESTS, FEED_TESTS, PURGE_TESTS = "disk::key_tests", "collections::drafts", "intake::feed", "collections::purge"
 # Unit tests, which have fixed seeds, and their crates.
-UNIT_TESTS = {KEY_TESTS: "storage", DRAFT_TESTS: "replica", FEED_TESTS: "replica"}
+UNIT_TESTS = {KEY_TESTS: "storage", DRAFT_TESTS: "replica", FEED_TESTS: "replica", PURGE_TESTS: "replica"}
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -100,14 +101,25 @@ VARIANTS = {
          "if WRONG && other.facts.role == SiteRole::Deposed { let _ = self.merge_once().await; } @")]),
     "backups-do-not-keep-their-moments": Variant("archive::moments_of_three", [
         ("src/node/backup/archive/mod.rs", "let mut kept = KeptMoment::cuts_of(location, name)?;", "@ if WRONG { kept.clear(); }")]),
-    "a-rewritten-key-keeps-its-loose-elements": Variant(KEY_TESTS, [(WRITE_BACK, "is_whole && may_have_loose", "@ && !WRONG")]),
-    "a-rewritten-key-keeps-its-packed-elements": Variant(KEY_TESTS, [(WRITE_BACK, "(packed)) if !is_whole", "@ || WRONG")]),
-    "dropped-edits-are-forgotten": Variant(KEY_TESTS, [(WRITE_BACK, "self.edits.has_dropped_edits()", "@ && !WRONG")]),
+    "a-rewritten-key-keeps-its-loose-elements": Variant(KEY_TESTS, [(KEY_WRITER, "edits.is_whole() && may_have_loose", "@ && !WRONG")]),
+    "a-rewritten-key-keeps-its-packed-elements": Variant(KEY_TESTS, [(KEY_WRITER, "(packed) if !self.edits.is_whole()", "@ || WRONG")]),
+    "a-rewritten-key-keeps-its-blocks": Variant(KEY_TESTS, [(KEY_WRITER, "let directory = if self.edits.is_whole()", "@ && !WRONG")]),
+    "dropped-edits-are-forgotten": Variant(KEY_TESTS, [(KEY_WRITER, "edits.has_dropped_edits()", "@ && !WRONG")]),
     "a-packed-element-wins-over-its-edit": Variant(KEY_TESTS, [
-        (WRITE_BACK, "if order.is_le() { newer.next() }", "if WRONG && order.is_eq() { newer.next().and(old) } else @")]),
-    "a-key-is-repacked-only-with-its-head": Variant(KEY_TESTS, [(WRITE_BACK, "is_all_known && head.is_some()", "@ && !WRONG")]),
-    "a-split-key-is-packed": Variant(KEY_TESTS, [(WRITE_BACK, "stored.is_lost || self.is_split()", "@ && !WRONG")]),
-    "a-damaged-key-is-not-marked": Variant(KEY_TESTS, [(WRITE_BACK, "*is_lost = true", "*is_lost = !WRONG")]),
+        (KEY_WRITER, "if order.is_le() { newer.next() }", "if WRONG && order.is_eq() { newer.next().and(old) } else @")]),
+    "a-key-is-repacked-only-with-its-head": Variant(KEY_TESTS, [(KEY_WRITER, "self.is_all_known() && self.head.is_some()", "@ && !WRONG")]),
+    "a-split-key-is-packed": Variant(KEY_TESTS, [(KEY_WRITER, "!self.snapshot.cuts.is_within(Space::Data, self.key)", "(WRONG || @)")]),
+    "a-damaged-key-is-not-marked": Variant(KEY_TESTS, [(KEY_WRITER, "*is_lost |= read.is_none()", "@ && !WRONG")]),
+    "a-damaged-head-is-not-marked": Variant(KEY_TESTS, [(KEY_WRITER, "(None, Some(StoredElements::Lost)", "@.filter(|_| !WRONG)")]),
+    "a-replaced-block-stays": Variant(KEY_TESTS, [(KEY_WRITER, "!packed.kept.contains(number)", "@ && !WRONG")]),
+    "an-edit-at-a-bound-goes-to-the-block-before": Variant(KEY_TESTS, [(KEY_WRITER, "edit.key() < end", "@ || WRONG && edit.key() == end")]),
+    "a-new-block-takes-the-number-of-a-kept-one": Variant(KEY_TESTS, [(BLOCKS, "!packed.kept.contains(it)", "WRONG || @")]),
+    "a-block-after-a-kept-one-has-no-bound": Variant(KEY_TESTS, [(BLOCKS, "(next_bound.to_vec(), None)", "if WRONG { (Vec::new(), None) } else { @ }")]),
+    "a-run-refers-to-the-one-before": Variant(KEY_TESTS, [("src/storage/tables/pack.rs", "self.known = 0;", "if !WRONG { @ }")]),
+    "a-purge-trusts-its-page-after-a-write": Variant(PURGE_TESTS, [(SWEEP, "is_current && is_unwritten", "is_current && (is_unwritten || WRONG)")]),
+    "a-purge-trusts-its-page-after-another-flush": Variant(PURGE_TESTS, [(SWEEP, "state.hidden_until == Some(awaited_commit)", "@ || WRONG")]),
+    "a-purge-takes-a-part-of-a-key-for-all": Variant(PURGE_TESTS, [(SWEEP, "let is_whole = ends_here", "let is_whole = (ends_here || WRONG)")]),
+    "a-purge-forgets-the-head-of-a-long-key": Variant(PURGE_TESTS, [(SWEEP, "let resumed = RowKey::head_of(from)", "@.filter(|_| !WRONG)")]),
     "a-plain-value-is-taken-for-a-packed-key": Variant(KEY_TESTS, [(WRITE_BACK, "if !may_be_packed(space, row, &value)", "@ || WRONG")]),
     "an-undone-element-stays-changed": Variant(DRAFT_TESTS, [(EDITS, "slot.is_changed = undo.is_changed", "@ || WRONG")]),
     "an-undone-edit-still-supersedes": Variant(DRAFT_TESTS, [(EDITS, "slot.unheld.truncate(undo.unheld);", "if !WRONG { @ }")]),

@@ -2,7 +2,7 @@
 //! updates the in-memory state. See rule 16 (one step).
 
 use super::RowWriter;
-use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_BYTES, STAGED_MIN_ROWS};
+use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_ROWS, needs_staging};
 use crate::pages::PageChanges;
 use crate::region::RegionState;
 use redynamo_base::id::{Db, Region};
@@ -80,8 +80,8 @@ impl RowWriter<'_> {
         changes.extend(pages.to_store_changes());
 
         let count = count.max(changes.len());
-        let is_large = count >= STAGED_MIN_ROWS * regions.len().min(MAX_STAGING_FACTOR)
-            || changes.iter().map(Change::size_bytes).sum::<usize>() >= STAGED_MIN_BYTES;
+        let min_rows = STAGED_MIN_ROWS * regions.len().min(MAX_STAGING_FACTOR);
+        let is_large = needs_staging(&changes, min_rows);
         // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved keys:
         // that command may store the clock too, and each copy would lack the other's dots.
         let is_unreserved = |state: &RegionState| state.reserved_keys().is_none();

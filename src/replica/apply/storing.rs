@@ -8,6 +8,7 @@ use super::{EncodedRows, GainedDots, RowWriter};
 use crate::cache::row_cache::HeadRowToCache;
 use crate::checkpoint::has_blob;
 use crate::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
+use crate::data_size::DataSize;
 use crate::hints::NewHint;
 use crate::long_work::ROW_BYTES;
 use crate::pages::{PageChanges, may_be_paged};
@@ -28,7 +29,12 @@ pub(super) const COMMIT_BEFORE_CACHING_MIN_ROWS: usize = 1 << 10;
 /// The thresholds (rows, bytes) for a staged batch. A change that reaches either is written to its own file, because in the
 /// commit queue it would delay other writes by milliseconds.
 pub(super) const STAGED_MIN_ROWS: usize = 1 << 13;
-pub(super) const STAGED_MIN_BYTES: usize = 8 << 20;
+const STAGED_MIN_BYTES: usize = 8 << 20;
+
+pub(super) fn needs_staging(changes: &[Change], min_rows: usize) -> bool {
+    changes.iter().map(Change::size_bytes).sum::<usize>() >= STAGED_MIN_BYTES
+        || changes.iter().map(Change::sorted_row_count).sum::<usize>() >= min_rows
+}
 
 impl RowWriter<'_> {
     /// Moves a cell's large values into pages, and frees the pages of removed versions. `old_cell` is the row's cell before the
@@ -125,6 +131,29 @@ impl RowWriter<'_> {
             state.last = ticket;
             self.pages.record_submitted_changes(pages, ticket);
             self.cache_edits(state, (&head, self.row_cache.hash(&head)), list, ticket);
+        }
+        Ok(())
+    }
+
+    /// Removes elements that a range tombstone hides wholly and that have no pages, given their head rows and lists of removals.
+    pub(crate) fn remove_hidden_elements(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        lists: Vec<(Bytes, EditList)>,
+        freed: &DataSize,
+    ) -> Result<(), Fault> {
+        let mut note = Vec::new();
+        if let Some(mut entries) = begin_derived_state_log_entry(state, region, &mut note) {
+            entries.put_data_size_change(freed);
+            entries.finish(self.stamps.latest());
+        }
+        let changes = lists.iter().cloned();
+        let changes = changes.map(|(head, list)| Change::edit_elements(head, list));
+        state.last = self.intake.submit(changes, &note)?;
+        state.size.add(freed);
+        for (head, list) in lists {
+            self.cache_edits(state, (&head, self.row_cache.hash(&head)), list, state.last);
         }
         Ok(())
     }
@@ -231,13 +260,10 @@ impl RowWriter<'_> {
             self.hints.submit_with_hint(changes, &notes, hint)?
         } else {
             let changes: Vec<Change> = changes.collect();
-            let bytes: usize = changes.iter().map(Change::size_bytes).sum();
             // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved
             // keys: that command may store the clock too, and each copy would lack the other's dots.
             let may_stage = hint.is_none() && state.reserved_keys().is_none();
-            if may_stage
-                && (changes.len().max(count) >= STAGED_MIN_ROWS || bytes >= STAGED_MIN_BYTES)
-            {
+            if may_stage && needs_staging(&changes, STAGED_MIN_ROWS) {
                 state
                     .effort
                     .add_processed_rows(usize::MAX, self.long_work)?;

@@ -60,6 +60,13 @@ impl PendingRows {
         }
     }
 
+    /// Frees all memory if everything is `committed`.
+    pub(crate) fn free_if_committed(&mut self, committed: CommitTicket) {
+        if self.submitted.back().is_some_and(|it| it.0 <= committed) {
+            *self = PendingRows::default();
+        }
+    }
+
     /// Removes and returns the rows of the given keys.
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> PendingRows {
         let all = std::mem::take(self).submitted.into_iter();

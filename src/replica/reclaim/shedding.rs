@@ -98,6 +98,15 @@ impl Reclaimer<'_> {
         Ok(due)
     }
 
+    /// Frees each region's copies of its last edits, which otherwise stay until its next write.
+    pub(crate) fn free_committed_edits(&self) {
+        let try_lock = |region| self.regions.try_lock_existing(region);
+        for mut state in self.regions.all().filter_map(try_lock) {
+            let pending = state.pending.get_mut();
+            pending.free_if_committed(self.committer.committed());
+        }
+    }
+
     /// Frees memory by shrinking each region's cache for rank lookups and its list of keys to purge. Call it when
     /// the row cache cannot shrink further.
     pub fn shrink_region_caches(&self) {

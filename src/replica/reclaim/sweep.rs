@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::Reclaimer;
 use crate::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
+use crate::data_size::DataSize;
 use crate::expiry_index::head_deadline;
 use crate::read::row_bounds;
 use crate::region::RegionState;
@@ -14,11 +15,11 @@ use crate::{AcceptedWrites, view_of};
 use redynamo_base::id::Region;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_base::sort::set_of;
-use redynamo_causality::{Clock, Dot, KindSummary};
+use redynamo_causality::{Clock, Dot, KindSummary, PlainCell};
 use redynamo_model::key_reader::{PAGE_ROWS, kind_of_head};
 use redynamo_model::row::next_row_key;
 use redynamo_model::{Fault, KeyReader, RowKey, RowSource};
-use redynamo_storage::{CommitTicket, Space};
+use redynamo_storage::{CommitTicket, EditList, EditListWriter, Space};
 
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +27,46 @@ pub struct ExpiredKey {
     pub key: Bytes,
     /// The expired fields; empty if the whole key has expired.
     pub fields: BTreeSet<Bytes>,
+}
+
+/// The removal of hidden elements, which needs neither their decoded cells nor a second read.
+#[derive(Default)]
+struct ElementRemovals {
+    lists: Vec<(Bytes, EditList)>,
+    freed: DataSize,
+}
+
+impl ElementRemovals {
+    /// Adds stored rows of one key, if `clear` hides all their versions and they have no pages. Returns whether it does.
+    fn add(
+        &mut self,
+        head: &Bytes,
+        rows: &[(Bytes, Bytes)],
+        is_whole: bool,
+        clear: &Clock,
+    ) -> Result<bool, Fault> {
+        let (mut list, mut freed) = (EditListWriter::default(), DataSize::default());
+        for (row, raw) in rows {
+            let is_removed = match PlainCell::read(raw) {
+                Some(plain) => clear.contains(plain.dot),
+                None => {
+                    let cell = copy_and_decode_cell(raw)?;
+                    !cell.has_large_value() && cell.dots().all(|dot| clear.contains(dot))
+                }
+            };
+            if !is_removed {
+                return Ok(false);
+            }
+            let (key, name) = row.split_at(head.len() - 1);
+            list.push(name, None);
+            freed.account_for_removal(key.len(), name, raw)?;
+        }
+        if !rows.is_empty() {
+            self.lists.push((head.clone(), list.take(is_whole)));
+            self.freed.add(&freed);
+        }
+        Ok(true)
+    }
 }
 
 impl Reclaimer<'_> {
@@ -145,15 +186,45 @@ impl Reclaimer<'_> {
         let Some(clear) = state.clear.clone() else {
             return Ok(None);
         };
-        let mut hidden_rows = Vec::new();
-        for (row, raw) in &page.rows {
-            let cell = copy_and_decode_cell(raw)?;
-            let doubtful = cell.summary().is_some_and(|it| it.under != state.under);
-            if doubtful || cell.dots().any(|dot| clear.contains(dot)) {
-                hidden_rows.push(row);
+        // The rows of a key that was written since the flush may have changed after the page was read.
+        let is_current = state.hidden_until == Some(awaited_commit);
+        let (mut hidden_rows, mut removals) = (Vec::new(), ElementRemovals::default());
+        let unfinished = page.stopped_at.as_deref().and_then(RowKey::head_of);
+        let resumed = RowKey::head_of(from);
+        let mut rest = &page.rows[..];
+        let mut next = resumed
+            .clone()
+            .or_else(|| RowKey::head_of(&rest.first()?.0));
+        while let Some(head) = next {
+            let count = rest.partition_point(|(row, _)| RowKey::belongs_to_key(row, &head));
+            let rows = rest.split_off(..count).unwrap_or_default();
+            let elements = &rows[rows.partition_point(|(row, _)| *row == head)..];
+            let stored = self.reader.locked_region_rows(&state);
+            let stored = stored.read_including_tombstoned(&head)?;
+            let is_unwritten = stored.summary().is_some_and(|it| it.under != state.under);
+            let ends_here = unfinished.as_ref() != Some(&head);
+            let is_whole = ends_here && resumed.as_ref() != Some(&head);
+            if !(is_current && is_unwritten && removals.add(&head, elements, is_whole, &clear)?) {
+                for (row, raw) in elements {
+                    if copy_and_decode_cell(raw)?
+                        .dots()
+                        .any(|it| clear.contains(it))
+                    {
+                        hidden_rows.push(row.clone());
+                    }
+                }
             }
+            // The head row goes last, because it shows that the key is unwritten, and leads to its packed elements.
+            if ends_here && (is_unwritten || stored.dots().any(|dot| clear.contains(dot))) {
+                hidden_rows.push(head);
+            }
+            next = rest.first().and_then(|(row, _)| RowKey::head_of(row));
         }
-        self.purge_rows(&mut state, region, hidden_rows, &clear)?;
+        if !removals.lists.is_empty() {
+            let ElementRemovals { lists, freed } = removals;
+            (self.apply_path).remove_hidden_elements(&mut state, region, lists, &freed)?;
+        }
+        self.purge_rows(&mut state, region, hidden_rows.iter().collect(), &clear)?;
         if page.stopped_at.is_none() {
             state.hidden_until = state.hidden_until.filter(|until| *until != awaited_commit);
         }

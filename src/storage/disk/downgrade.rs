@@ -46,16 +46,21 @@ impl DiskStore {
                 }
             })?;
             let Some(last) = heads.last() else {
-                return self.flush_all();
+                self.flush_all()?;
+                let removed = self.shared.tables.remove_unlisted_blocks();
+                return removed.map_err(|reason| self.shared.fail(reason));
             };
             (from, keys) = ([last, &[0][..]].concat().into(), keys + heads.len() as u64);
             // A flush rewrites each key that has a list.
             let touch = |head| Change::edit_elements(head, EditList::EMPTY);
             let mut packed = Vec::new();
             for head in heads {
-                if self.shared.tables.is_packed(&head)? {
+                if !self.shared.tables.is_loose(&head)? {
                     // This fails for a key whose elements are lost, which the former format cannot express.
-                    self.range(Space::Data, &head, &RowKey::key_upper_bound(&head), 2)?;
+                    let end = RowKey::key_upper_bound(&head);
+                    self.visit(Space::Data, &head, &end, &mut |_, _| {
+                        ControlFlow::Continue(())
+                    })?;
                     packed.push(touch(head));
                 }
             }

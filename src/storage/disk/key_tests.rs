@@ -1,4 +1,4 @@
-//! Tests that the rows of a key read the same wherever they are: in lists or trees of a memtable, or packed or loose in the tables.
+//! Tests that the rows of a key read the same wherever they are: in lists or trees of a memtable, or packed, in blocks or loose in the tables.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ const ROOM: DiskCapacity = DiskCapacity {
     size: 64 << 8,
 };
 const KEYS: u64 = 6;
-const NAMES: u64 = 24;
+const NAMES: u64 = 120;
 
 type Model = BTreeMap<Bytes, Bytes>;
 
@@ -56,10 +56,13 @@ pub(super) fn edit_some_key(rng: &mut Rng) -> Batch {
     if is_whole {
         (0..NAMES).for_each(|number| list.push(&name(number), None));
     }
-    let count = [0, 1, 2, 6, 30][rng.below(5) as usize];
-    let numbers = Vec::from_iter((0..count).map(|_| rng.below(NAMES)));
+    let count = [0, 1, 2, 6, 30, 90, 240][rng.below(7) as usize];
+    // Neighbouring names leave some blocks unchanged, and empty others.
+    let (first, width) = (rng.below(NAMES), [NAMES, 24][rng.below(2) as usize]);
+    let numbers = Vec::from_iter((0..count).map(|_| (first + rng.below(width)) % NAMES));
+    let writes = [0.0, 0.7, 0.7, 1.0][rng.below(4) as usize];
     for number in &numbers {
-        let value = (is_whole || rng.chance(0.7)).then(|| value(rng));
+        let value = (is_whole || rng.chance(writes)).then(|| value(rng));
         list.push(&name(*number), value.as_deref());
     }
     let list = Change::edit_elements(head(key), list.take(is_whole));
@@ -252,42 +255,86 @@ fn put_elements(key: u64, count: u64, len: usize, is_whole: bool) -> Batch {
     ]
 }
 
+/// Writes and flushes a batch. Returns the number of stored rows, and that of the entries that the flush has written.
+fn flush_batch(store: &DiskStore, model: &mut Model, batch: Batch) -> (usize, usize) {
+    let before = store.shared.tables.count_entries();
+    write(store, model, batch);
+    flush(store);
+    assert_eq!(
+        store.range(Space::Data, b"", b"", usize::MAX).unwrap(),
+        Vec::from_iter(model.clone())
+    );
+    let written = store.shared.tables.count_entries() - before;
+    (stored_row_count(store), written)
+}
+
 #[test]
-fn a_key_is_one_stored_row_unless_it_is_large_or_rewriting_it_would_not_pay() {
-    // The elements at first, those that a later write changes, and the stored rows after each.
+fn a_key_is_one_stored_row_or_blocks_or_loose_by_its_size() {
+    // The elements at first, those that a later write sets, and the stored rows after each.
     for (count, edited, rows) in [
         (5, 1, [1, 1]),
         (20, 10, [1, 1]),
-        (20, 1, [1, 21]),
-        (60, 59, [61, 61]),
+        (20, 60, [1, 9]),
+        (60, 59, [9, 9]),
+        (60, 200, [9, 201]),
+        (200, 199, [201, 201]),
     ] {
         let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
         let store = open(tmp.path());
-        let rows_after = |batch| {
-            write(&store, &mut model, batch);
-            flush(&store);
-            assert_eq!(
-                store.range(Space::Data, b"", b"", usize::MAX).unwrap(),
-                Vec::from_iter(model.clone())
-            );
-            stored_row_count(&store)
-        };
-        assert_eq!(
-            [
-                put_elements(0, count, 20, true),
-                put_elements(0, edited, 21, false)
-            ]
-            .map(rows_after),
-            rows
-        );
+        let batches = [
+            put_elements(0, count, 20, true),
+            put_elements(0, edited, 21, false),
+        ];
+        let stored = batches.map(|batch| flush_batch(&store, &mut model, batch).0);
+        assert_eq!(stored, rows, "{count} and {edited}");
     }
 }
 
 #[test]
-fn a_flush_that_fails_between_the_two_trees_of_a_split_key_is_repeated_rightly() {
+fn a_flush_rewrites_only_the_blocks_with_edits_and_a_deletion_removes_all() {
     let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
     let store = open(tmp.path());
-    write(&store, &mut model, put_elements(0, 60, 20, true));
+    let (rows, _) = flush_batch(&store, &mut model, put_elements(0, 120, 20, true));
+    assert!((10..20).contains(&rows), "{rows}");
+    let edit = put_elements(0, 1, 21, false);
+    assert_eq!(flush_batch(&store, &mut model, edit), (rows, 2));
+
+    let mut list = EditListWriter::default();
+    (0..120).for_each(|number| list.push(&name(number), None));
+    let deletion = vec![
+        Change::remove(Space::Data, head(0)),
+        Change::edit_elements(head(0), list.take(true)),
+    ];
+    assert_eq!(flush_batch(&store, &mut model, deletion), (0, rows));
+}
+
+#[test]
+fn keys_that_keep_getting_scattered_edits_become_loose_but_not_all_at_once() {
+    let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let store = open(tmp.path());
+    let mut flush_all = |count, len, is_whole| {
+        let batch = (0..40).flat_map(|key| put_elements(key, count, len, is_whole));
+        flush_batch(&store, &mut model, batch.collect());
+        let is_loose = |key: &u64| store.shared.tables.is_loose(&head(*key)).unwrap();
+        (0..40).filter(is_loose).count()
+    };
+    assert_eq!(flush_all(20, 20, true), 0);
+    let loose = Vec::from_iter((0..40).map(|turn| flush_all(1, 20 + turn % 2, false)));
+    assert!(loose[0] < 15 && loose[39] > 35, "{loose:?}");
+}
+
+#[test]
+fn a_flush_that_fails_between_the_two_trees_of_a_split_key_is_repeated_rightly() {
+    // In blocks, and loose.
+    for (count, is_whole) in [(60, true), (60, false), (200, true), (200, false)] {
+        repeat_flush_of_split_key(count, is_whole);
+    }
+}
+
+fn repeat_flush_of_split_key(count: u64, is_whole: bool) {
+    let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let store = open(tmp.path());
+    write(&store, &mut model, put_elements(0, count, 20, true));
     flush(&store);
     let source = store.shared.tables.first_data_file();
     let (source, aside) = (source.parent().unwrap(), tmp.path().join("aside"));
@@ -299,12 +346,13 @@ fn a_flush_that_fails_between_the_two_trees_of_a_split_key_is_repeated_rightly()
     assert!(store.shared.tables.is_copying(Space::Data));
 
     let mut list = EditListWriter::default();
-    (1..60).for_each(|number| list.push(&name(number), None));
-    list.push(&name(0), Some(b"the only one"));
+    let removed = 1..if is_whole { count } else { count / 2 };
+    removed.for_each(|number| list.push(&name(number), None));
+    list.push(&name(0), Some(b"a new value"));
     write(
         &store,
         &mut model,
-        vec![Change::edit_elements(head(0), list.take(true))],
+        vec![Change::edit_elements(head(0), list.take(is_whole))],
     );
     store.begin_flush();
     fs::rename(source, &aside).unwrap();
@@ -384,12 +432,43 @@ fn a_flush_over_a_damaged_packed_key_goes_on_and_its_lost_elements_are_errors() 
 }
 
 #[test]
+fn a_flush_over_a_damaged_block_keeps_the_elements_of_the_others() {
+    let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let store = open(tmp.path());
+    flush_batch(&store, &mut model, put_elements(0, 120, 20, true));
+    let block = row_of(key_of_row(&head(0)).unwrap(), &[u8::MAX, 0, 3]);
+    assert_eq!(store.get(Space::Data, &block), Ok(None));
+    let removal = vec![Change::remove(Space::Data, block.clone())];
+    assert_eq!(
+        store.write(removal, Durability::Buffered),
+        Err(StoreError::KeyReserved)
+    );
+    store.shared.tables.set_stored_row(&block, None);
+    let read_all = || Vec::from_iter((0..120).map(|it| store.get(Space::Data, &element(0, it))));
+    let before = read_all();
+    let lost = before.iter().filter(|it| it.is_err()).count();
+    assert!((1..15).contains(&lost), "{lost}");
+
+    // Removes nothing, but in each block.
+    let mut list = EditListWriter::default();
+    (0..120).for_each(|number| list.push(&[&name(number)[..], &[0]].concat(), None));
+    let edits = Change::edit_elements(head(0), list.take(false));
+    store.write(vec![edits], Durability::Buffered).unwrap();
+    flush(&store);
+    assert_eq!(read_all(), before);
+    assert_eq!(stored_row_count(&store), 1 + 120 - lost);
+}
+
+#[test]
 fn a_downgrade_leaves_only_plain_rows_and_the_format_stays_until_it_is_raised() {
     let (tmp, mut rng, mut model) = (tempfile::tempdir().unwrap(), Rng::new(1), Model::new());
     let store = open(tmp.path());
-    (0..20).for_each(|key| write(&store, &mut model, put_elements(key, 5, 20, true)));
+    (0..19).for_each(|key| write(&store, &mut model, put_elements(key, 5, 20, true)));
+    write(&store, &mut model, put_elements(19, 5, 200, true));
     flush(&store);
-    assert_eq!(stored_row_count(&store), 20);
+    assert_eq!(stored_row_count(&store), 20 + 5);
+    let unlisted = row_of(key_of_row(&head(0)).unwrap(), &[u8::MAX, 0, 0]);
+    (store.shared.tables).set_stored_row(&unlisted, Some("block".into()));
     write(&store, &mut model, put_elements(20, 5, 20, true));
     drop(store);
     for _ in 0..2 {

@@ -1,9 +1,10 @@
 //! The edits of one key's elements in a memtable.
 //!
 //! They stay the lists that the log holds, and are sorted only if someone reads them or they are flushed. A key that is rewritten
-//! or deleted before that has cost nothing for each element. The edits of a busy or large key move into a tree of their own.
+//! or deleted before that has cost nothing for each element. The edits of a busy key move into a tree of their own.
 
-use std::sync::Arc;
+use std::slice;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -28,6 +29,8 @@ pub(crate) struct Elements {
 enum Edits {
     /// Oldest first.
     Lists(SmallVec<EditList, 1>),
+    /// A whole list that is too long to search. The first reader sorts it.
+    Long(EditList, OnceLock<Box<Index>>),
     /// The last edit of each name.
     Sorted(Box<Index>),
 }
@@ -54,6 +57,7 @@ impl Elements {
             Edits::Lists(lists) => lists
                 .into_iter()
                 .for_each(|list| Arc::make_mut(this).push(list)),
+            Edits::Long(list, _) => Arc::make_mut(this).push(list),
             Edits::Sorted(rows) => {
                 let index = Arc::make_mut(this).sort();
                 rows.range(b"", b"").for_each(|row| index.put(row));
@@ -72,19 +76,28 @@ impl Elements {
             {
                 lists.push(list)
             }
+            _ if list.is_whole() => self.edits = Edits::Long(list, OnceLock::new()),
             _ => put_list(self.sort(), &list),
         }
     }
 
     fn sort(&mut self) -> &mut Index {
-        match self.edits {
-            Edits::Sorted(ref mut index) => index,
-            Edits::Lists(ref lists) => {
-                let mut index = Box::default();
-                lists.iter().for_each(|list| put_list(&mut index, list));
-                self.edits = Edits::Sorted(index);
-                self.sort()
-            }
+        self.edits = Edits::Sorted(match self.edits {
+            Edits::Sorted(ref mut index) => return index,
+            Edits::Lists(ref lists) => index_of(lists),
+            Edits::Long(ref list, ref mut sorted) => sorted
+                .take()
+                .unwrap_or_else(|| index_of(slice::from_ref(list))),
+        });
+        self.sort()
+    }
+
+    /// Returns the edits as a tree, or else as lists that are short enough to search.
+    fn searchable(&self) -> Result<&Index, &[EditList]> {
+        match &self.edits {
+            Edits::Lists(lists) => Err(lists),
+            Edits::Long(list, sorted) => Ok(sorted.get_or_init(|| index_of(slice::from_ref(list)))),
+            Edits::Sorted(index) => Ok(index),
         }
     }
 
@@ -97,51 +110,68 @@ impl Elements {
         self.has_dropped_edits
     }
 
-    /// Returns the number of edits if they are many, and otherwise 0.
+    /// Returns the number of edits if they are in a tree of their own, and otherwise 0.
     pub(crate) fn sorted_count(&self) -> usize {
         match &self.edits {
-            Edits::Lists(_) => 0,
+            Edits::Lists(_) | Edits::Long(..) => 0,
             Edits::Sorted(index) => index.rows,
         }
     }
 
     /// Looks up an element, with the result of [`Memtable::get`](super::Memtable::get).
     pub(super) fn get(&self, name: &[u8]) -> Option<Option<Bytes>> {
-        let edited = match &self.edits {
-            Edits::Lists(lists) => (lists.iter().rev())
+        let edited = match self.searchable() {
+            Ok(index) => index.get(name).map(Row::value),
+            Err(lists) => (lists.iter().rev())
                 .find_map(|list| Some(row_of_edit(list, list.find(name)?).value())),
-            Edits::Sorted(index) => index.get(name).map(Row::value),
         };
         edited.or(self.is_whole.then_some(None))
     }
 
     /// Returns the last edit of each name in `[from, to)`, in order. An empty `to` means no upper bound.
     pub(crate) fn range(&self, (from, to): (&[u8], &[u8]), descends: bool) -> SpanRows {
-        let lists = match &self.edits {
-            Edits::Sorted(index) => return index.range(from, to).in_direction(descends),
-            Edits::Lists(lists) => lists,
-        };
-        let mut edits = Vec::with_capacity(64);
-        for list in lists {
-            let is_within =
-                |name: &[u8]| (from.is_empty() || name >= from) && (to.is_empty() || name < to);
-            // A whole list hides what it removes anyway.
-            let is_meant =
-                |edit: &Edit| (edit.value.is_some() || !list.is_whole()) && is_within(edit.name);
-            edits.extend(list.iter().filter(is_meant).map(|edit| (list, edit)));
+        match self.searchable() {
+            Ok(index) => index.range(from, to).in_direction(descends),
+            Err(lists) => sort_lists(lists, (from, to), descends),
         }
-        // The sort is stable, so the last edit of a name comes first.
-        edits.reverse();
-        edits.sort_by(|(_, a), (_, b)| compare_names(a.name, b.name));
-        edits.dedup_by(|(_, a), (_, b)| compare_names(a.name, b.name).is_eq());
-        if descends {
-            edits.reverse();
-        }
-        let rows = edits
-            .into_iter()
-            .map(|(list, edit)| row_of_edit(list, edit));
-        Box::new(Vec::from_iter(rows).into_iter())
     }
+
+    /// Like [`Elements::range`] of all names, for a caller that reads them once.
+    pub(crate) fn all(&self) -> SpanRows {
+        match &self.edits {
+            Edits::Long(list, _) => sort_lists(slice::from_ref(list), (b"", b""), false),
+            _ => self.range((b"", b""), false),
+        }
+    }
+}
+
+fn sort_lists(lists: &[EditList], (from, to): (&[u8], &[u8]), descends: bool) -> SpanRows {
+    let mut edits = Vec::with_capacity(64);
+    for list in lists {
+        let is_within =
+            |name: &[u8]| (from.is_empty() || name >= from) && (to.is_empty() || name < to);
+        // A whole list hides what it removes anyway.
+        let is_meant =
+            |edit: &Edit| (edit.value.is_some() || !list.is_whole()) && is_within(edit.name);
+        edits.extend(list.iter().filter(is_meant).map(|edit| (list, edit)));
+    }
+    // The sort is stable, so the last edit of a name comes first.
+    edits.reverse();
+    edits.sort_by(|(_, a), (_, b)| compare_names(a.name, b.name));
+    edits.dedup_by(|(_, a), (_, b)| compare_names(a.name, b.name).is_eq());
+    if descends {
+        edits.reverse();
+    }
+    let rows = edits
+        .into_iter()
+        .map(|(list, edit)| row_of_edit(list, edit));
+    Box::new(Vec::from_iter(rows).into_iter())
+}
+
+fn index_of(lists: &[EditList]) -> Box<Index> {
+    let mut index = Box::default();
+    lists.iter().for_each(|list| put_list(&mut index, list));
+    index
 }
 
 fn put_list(index: &mut Index, list: &EditList) {

@@ -266,3 +266,24 @@ fn table_missing_from_the_manifest_is_deleted_on_open() {
     drop((tree, db));
     assert_eq!(table_file_count(&open(tmp.path()).1), 0);
 }
+
+/// `block_cache` relies on how the cache weighs, admits and evicts blocks.
+#[test]
+fn blocks_without_data_displace_all_others_from_the_cache_and_can_be_removed() {
+    let tmp = quick_dir();
+    let builder = Database::builder(tmp.path()).cache_size(2 << 20);
+    let db = builder.worker_threads_unchecked(0).open().unwrap();
+    let tree = db.keyspace("tree", KeyspaceCreateOptions::default).unwrap();
+    add_random_rows(&tree, 0..1_500);
+    for _ in 0..2 {
+        for number in (0..4).flat_map(|_| 0..1_500) {
+            assert_eq!(
+                tree.get(key(number)).unwrap().unwrap(),
+                noise(number, 1_000)
+            );
+        }
+        assert!(db.cache_size() > 1 << 20, "{}", db.cache_size());
+        super::block_cache::empty(&tree.tree.tree_config().cache);
+        assert_eq!(db.cache_size(), 0);
+    }
+}

@@ -131,7 +131,12 @@ mod tests {
         value: Option<&[u8]>,
     ) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
         numbers
-            .map(|n| (noise(n, key_bytes), value.map(Vec::from)))
+            .map(|n| {
+                (
+                    [noise(n, key_bytes - 3), b"end".into()].concat(),
+                    value.map(Vec::from),
+                )
+            })
             .collect()
     }
 

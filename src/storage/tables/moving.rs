@@ -353,6 +353,7 @@ impl Tables {
             .flat_map(|space| self.trees_of(space))
             .any(|tree| tree.tree.version_free_list_len() > 0);
         self.kept_for_readers.store(is_kept, Ordering::Relaxed);
+        self.empty_cache_if_mostly_stale();
         Ok(())
     }
 

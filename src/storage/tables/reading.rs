@@ -6,17 +6,25 @@ use ::fjall::{Keyspace, Readable, Snapshot};
 use bytes::Bytes;
 
 use super::block_size::{TREES, detach_from_block};
+use super::blocks::{
+    BlockEntry, END_OF_KEY, block_name, blocks_within, decode_directory, is_block_row,
+};
 use super::moving::TreeSplits;
-use super::pack::{StoredElements, StoredHead, unpack};
+use super::pack::{StoredElements, StoredHead, find_packed, unpack};
 use super::{bounds, read_error};
 use crate::edits::{HEAD_NAME, key_of_row, row_of, split_element_row};
 use crate::memtable::Row;
 use crate::span::Span;
 use crate::{Damage, DamagedPart, RESERVED_KEY, RowIterator, RowResult, Space, StoreError};
-use redynamo_base::codec::DecodeError;
+use redynamo_base::codec::Decoded;
 use redynamo_model::RowKey;
+use redynamo_model::row::next_row_key;
+
+/// A scan passes the blocks of a key with a seek if their directory is longer than this. It takes about as long as reading five.
+const SKIPPED_DIRECTORY_BYTES: usize = if cfg!(test) { 25 } else { 40 };
 
 /// A snapshot of all tables.
+#[derive(Clone)]
 pub(crate) struct TablesSnapshot {
     pub(super) snapshot: Snapshot,
     pub(super) cuts: Arc<TreeSplits>,
@@ -24,6 +32,7 @@ pub(crate) struct TablesSnapshot {
 }
 
 /// A snapshot of the tables of one keyspace.
+#[derive(Clone)]
 pub(crate) struct FrozenTables {
     pub(super) moment: TablesSnapshot,
     pub(super) trees: [Keyspace; TREES],
@@ -37,6 +46,49 @@ impl FrozenTables {
 
     pub(crate) fn rows(&self, span: &Span) -> RowIterator {
         self.moment.rows(self.trees.each_ref(), span)
+    }
+
+    /// Returns the rows of `span` that begin in it, with their packed elements.
+    fn unpack_all(self, span: Span) -> impl Iterator<Item = RowResult> {
+        let seek = |this: &Self, from: &[u8], to: &[u8]| {
+            (this.moment).stored_rows(this.trees.each_ref(), this.space, from, to)
+        };
+        let mut stored = seek(&self, &span.from, &span.to);
+        let mut of_key: RowIterator = Box::new(std::iter::empty());
+        std::iter::from_fn(move || {
+            loop {
+                if let Some(row) = of_key.next() {
+                    return Some(row);
+                }
+                let next = if span.descends {
+                    stored.next_back()
+                } else {
+                    stored.next()
+                };
+                let (row, head) = match next? {
+                    Ok((row, _)) if span.space == Space::Data && is_block_row(&row) => continue,
+                    Ok((row, value)) if may_be_packed(span.space, &row, &value) => {
+                        (row, checked(&self.moment.damage, StoredHead::decode(value)))
+                    }
+                    plain => return Some(plain),
+                };
+                if let Ok(StoredHead {
+                    elements: StoredElements::Blocks(directory),
+                    ..
+                }) = &head
+                    && directory.len() > SKIPPED_DIRECTORY_BYTES
+                    && !span.descends
+                {
+                    stored = seek(&self, &end_of_key(&row), &span.to);
+                }
+                match head {
+                    Ok(head) if !span.wants_only_heads => {
+                        of_key = (self.moment).rows_of_key(self.trees.each_ref(), row, head, &span)
+                    }
+                    _ => return Some(head.map(|it| (row, it.head))),
+                }
+            }
+        })
     }
 }
 
@@ -58,16 +110,42 @@ impl TablesSnapshot {
             );
         };
         if let Some(loose) = self.get_stored(trees, space, row)? {
-            return Ok(Some(loose));
+            return Ok(Some(loose).filter(|_| !is_block_row(row)));
         }
         let Some(head) = self.get_head(trees, &row_of(key, HEAD_NAME))? else {
             return Ok(None);
         };
-        let rows = packed_rows(&self.damage, b"", &head.elements)?;
-        Ok(rows
-            .iter()
-            .find(|row| row.key() == name)
-            .and_then(Row::value))
+        let packed = match head.elements {
+            StoredElements::Loose => return Ok(None),
+            StoredElements::Lost => return Err(lost_elements(&self.damage)),
+            StoredElements::Packed(packed) => packed,
+            StoredElements::Blocks(directory) => {
+                let directory = self.directory(&directory)?;
+                match blocks_within(&directory, (name, &next_row_key(name))).first() {
+                    Some(block) => self.get_block(trees, key, block.number)?,
+                    None => return Ok(None),
+                }
+            }
+        };
+        checked(&self.damage, find_packed(&packed, name))
+    }
+
+    pub(super) fn directory<'a>(&self, raw: &'a [u8]) -> Result<Vec<BlockEntry<'a>>, StoreError> {
+        checked(&self.damage, decode_directory(raw))
+    }
+
+    pub(super) fn get_block(
+        &self,
+        trees: Trees,
+        key: &[u8],
+        number: u16,
+    ) -> Result<Bytes, StoreError> {
+        self.get_stored(trees, Space::Data, &row_of(key, &block_name(number)))?
+            .ok_or_else(|| lost_elements(&self.damage))
+    }
+
+    pub(super) fn unpack(&self, key: &[u8], packed: &[u8]) -> Result<Vec<Row>, StoreError> {
+        checked(&self.damage, unpack(key, packed))
     }
 
     fn get_stored(
@@ -89,65 +167,78 @@ impl TablesSnapshot {
     ) -> Result<Option<StoredHead>, StoreError> {
         let stored = self.get_stored(trees, Space::Data, head)?;
         stored
-            .map(|stored| decode_head(&self.damage, stored))
+            .map(|stored| checked(&self.damage, StoredHead::decode(stored)))
             .transpose()
+    }
+
+    pub(super) fn frozen(&self, trees: Trees, space: Space) -> FrozenTables {
+        FrozenTables {
+            moment: self.clone(),
+            trees: trees.map(Keyspace::clone),
+            space,
+        }
     }
 
     pub(super) fn rows(&self, trees: Trees, span: &Span) -> RowIterator {
         // A lookup finds the key within which the span begins. If that is packed and the span ends within it, no seek is needed.
-        let (mut first_key, is_within) = (Vec::new(), span.is_within_one_key());
+        let (mut rest, is_within) = (span.clone(), span.is_within_one_key());
+        let mut first_key: RowIterator = Box::new(std::iter::empty());
         let first_head = span.first_head().filter(|_| !span.wants_only_heads);
         if let Some(row) = first_head.filter(|row| is_within || *row < span.from) {
             match self.get_head(trees, &row) {
                 Err(error) => return Box::new(std::iter::once(Err(error))),
-                Ok(Some(head))
-                    if is_within && matches!(head.elements, StoredElements::Packed(_)) =>
-                {
-                    return Box::new(rows_of_key(&self.damage, (row, head), span).into_iter());
+                Ok(Some(head)) if head.elements.is_packed() => {
+                    rest.from = end_of_key(&row).max(rest.from);
+                    first_key = self.rows_of_key(trees, row, head, span);
+                    if is_within {
+                        return first_key;
+                    }
                 }
                 Ok(Some(head)) if row < span.from => {
-                    first_key = rows_of_key(&self.damage, (row, head), span)
+                    first_key = self.rows_of_key(trees, row, head, span)
                 }
                 Ok(_) => {}
             }
         }
-        let stored = self.stored_rows(trees, span.space, &span.from, &span.to);
+        let rest = self.frozen(trees, span.space).unpack_all(rest);
         if span.descends {
-            Box::new(self.unpack_all(stored.rev(), span.clone()).chain(first_key))
+            Box::new(rest.chain(first_key))
         } else {
-            Box::new(
-                first_key
-                    .into_iter()
-                    .chain(self.unpack_all(stored, span.clone())),
-            )
+            Box::new(first_key.chain(rest))
         }
     }
 
-    fn unpack_all<I: Iterator<Item = RowResult>>(
-        &self,
-        mut stored: I,
-        span: Span,
-    ) -> impl Iterator<Item = RowResult> + use<I> {
-        let (damage, mut of_key) = (self.damage.clone(), Vec::new().into_iter());
-        std::iter::from_fn(move || {
-            loop {
-                if let Some(row) = of_key.next() {
-                    return Some(row);
-                }
-                match stored.next()? {
-                    Ok((row, value)) if may_be_packed(span.space, &row, &value) => {
-                        match decode_head(&damage, value) {
-                            Ok(head) if span.wants_only_heads => return Some(Ok((row, head.head))),
-                            Ok(head) => {
-                                of_key = rows_of_key(&damage, (row, head), &span).into_iter()
-                            }
-                            Err(error) => return Some(Err(error)),
-                        }
-                    }
-                    plain => return Some(plain),
-                }
+    /// Returns the head row and the packed elements of a key, as far as they lie in `span` and in its order. Blocks are read as the
+    /// scan reaches them.
+    fn rows_of_key(&self, trees: Trees, row: Bytes, head: StoredHead, span: &Span) -> RowIterator {
+        let key = row.slice(..row.len() - HEAD_NAME.len());
+        let failed = |error| -> RowIterator { Box::new(std::iter::once(Err(error))) };
+        let elements: RowIterator = match &head.elements {
+            StoredElements::Loose => Box::new(std::iter::empty()),
+            StoredElements::Lost => failed(lost_elements(&self.damage)),
+            StoredElements::Packed(packed) => {
+                Box::new(rows_within(self.unpack(&key, packed), span).into_iter())
             }
-        })
+            StoredElements::Blocks(raw) => self.directory(raw).map_or_else(failed, |directory| {
+                let blocks = blocks_within(&directory, span.names_of(&key));
+                let mut numbers = Vec::from_iter(blocks.iter().map(|it| it.number));
+                if span.descends {
+                    numbers.reverse();
+                }
+                let (tables, span) = (self.frozen(trees, span.space), span.clone());
+                Box::new(numbers.into_iter().flat_map(move |number| {
+                    let FrozenTables { moment, trees, .. } = &tables;
+                    let block = moment.get_block(trees.each_ref(), &key, number);
+                    rows_within(block.and_then(|it| moment.unpack(&key, &it)), &span)
+                }))
+            }),
+        };
+        let head = span.contains(&row).then_some(Ok((row, head.head)));
+        if span.descends {
+            Box::new(elements.chain(head))
+        } else {
+            Box::new(head.into_iter().chain(elements))
+        }
     }
 
     /// Returns the rows of `[from, to)` as they are stored. An empty `to` means no upper bound.
@@ -190,56 +281,40 @@ pub(super) fn without_elements(
 ) -> Result<Option<Bytes>, StoreError> {
     match stored {
         Some(value) if may_be_packed(space, row, &value) => {
-            Ok(Some(decode_head(damage, value)?.head))
+            Ok(Some(checked(damage, StoredHead::decode(value))?.head))
         }
         plain => Ok(plain),
     }
 }
 
-/// Returns the head row and the packed elements of a key, as far as they lie in `span` and in its order.
-fn rows_of_key(damage: &Damage, (row, stored): (Bytes, StoredHead), span: &Span) -> Vec<RowResult> {
-    let elements = packed_rows(
-        damage,
-        key_of_row(&row).unwrap_or_default(),
-        &stored.elements,
-    );
-    let mut rows = Vec::from_iter(span.contains(&row).then_some(Ok((row, stored.head))));
-    match elements {
-        Ok(elements) => {
-            let within = elements.iter().filter(|row| span.contains(row.key()));
-            rows.extend(within.map(|row| Ok((row.key_bytes(), row.value().unwrap_or_default()))));
-        }
-        Err(error) => rows.push(Err(error)),
-    }
+fn end_of_key(head: &[u8]) -> Bytes {
+    row_of(key_of_row(head).unwrap_or_default(), END_OF_KEY)
+}
+
+/// Returns those of some sorted rows that lie in `span`, in its order.
+fn rows_within(rows: Result<Vec<Row>, StoreError>, span: &Span) -> Vec<RowResult> {
+    let mut rows = match rows {
+        Ok(rows) => rows,
+        Err(error) => return vec![Err(error)],
+    };
+    rows.drain(..rows.partition_point(|row| row.key() < &span.from[..]));
+    rows.truncate(rows.partition_point(|row| span.contains(row.key())));
     if span.descends {
         rows.reverse();
     }
-    rows
-}
-
-pub(super) fn packed_rows(
-    damage: &Damage,
-    key: &[u8],
-    elements: &StoredElements,
-) -> Result<Vec<Row>, StoreError> {
-    match elements {
-        StoredElements::Loose => Ok(Vec::new()),
-        StoredElements::Packed(packed) => {
-            unpack(key, packed).map_err(|error| invalid_pack(damage, error))
-        }
-        StoredElements::Lost => Err(damage.record_failed_read(
-            DamagedPart::SomeTable,
-            "a table in rows/keyspaces: the elements of a key were in a damaged block".into(),
-        )),
-    }
-}
-
-fn decode_head(damage: &Damage, stored: Bytes) -> Result<StoredHead, StoreError> {
-    StoredHead::decode(stored).map_err(|error| invalid_pack(damage, error))
+    let pair = |row: Row| Ok((row.key_bytes(), row.value().unwrap_or_default()));
+    rows.into_iter().map(pair).collect()
 }
 
 #[cold]
-fn invalid_pack(damage: &Damage, error: DecodeError) -> StoreError {
-    let what = format!("a table in rows/keyspaces: a packed key cannot be read: {error}");
-    damage.record_failed_read(DamagedPart::SomeTable, what)
+fn lost_elements(damage: &Damage) -> StoreError {
+    let what = "a table in rows/keyspaces: the elements of a key were in a damaged block";
+    damage.record_failed_read(DamagedPart::SomeTable, what.into())
+}
+
+fn checked<T>(damage: &Damage, decoded: Decoded<T>) -> Result<T, StoreError> {
+    decoded.map_err(|error| {
+        let what = format!("a table in rows/keyspaces: a packed key cannot be read: {error}");
+        damage.record_failed_read(DamagedPart::SomeTable, what)
+    })
 }

@@ -10,8 +10,11 @@ use super::super::capacity::DiskCapacity;
 use super::super::memtable::{Content, Rows};
 use super::super::span::Span;
 use super::block_size::BLOCK_SIZES;
+use super::blocks::decode_directory;
 use super::moving::uses_copying_compaction;
+use super::pack::StoredElements;
 use super::{Space, Tables};
+use crate::edits::{HEAD_NAME, row_of};
 use redynamo_base::rng::Rng;
 
 /// The minimum bytes of overwritten or deleted rows for which rewriting a keyspace is worthwhile.
@@ -108,11 +111,20 @@ impl Tables {
         let mut sampler = Sampler::new(entries().estimate_row_count());
         let rows = entries().flatten_within(Span::all(space));
         rows.map(|row| {
-            sampler.weigh(|| {
-                self.bytes_of_stored_row(space, row.key(), row.content() == Content::Removed)
+            sampler.weigh(|| match row.content() {
+                Content::HidesOlderElements => self.bytes_of_blocks(row.key()),
+                content => self.bytes_of_stored_row(space, row.key(), content == Content::Removed),
             })
         })
         .sum()
+    }
+
+    fn bytes_of_blocks(&self, key: &[u8]) -> u64 {
+        let Ok(StoredElements::Blocks(raw)) = self.stored_elements(&row_of(key, HEAD_NAME)) else {
+            return 0;
+        };
+        let directory = decode_directory(&raw).unwrap_or_default();
+        directory.iter().map(|block| block.size as u64).sum()
     }
 
     /// Returns the bytes that become stale if `row` is overwritten or removed.

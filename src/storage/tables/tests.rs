@@ -544,6 +544,13 @@ impl Tables {
             .sum()
     }
 
+    pub(crate) fn set_stored_row(&self, row: &Bytes, value: Option<Bytes>) {
+        ingest(self.tree(Space::Data, 0), None, |write| {
+            write(row.clone(), value)
+        })
+        .unwrap();
+    }
+
     pub(crate) fn first_data_file(&self) -> std::path::PathBuf {
         let mut files = std::fs::read_dir(self.tree(Space::Data, 0).path().join("tables")).unwrap();
         files.next().unwrap().unwrap().path()

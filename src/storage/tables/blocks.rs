@@ -1,0 +1,244 @@
+//! Blocks: the [packed](super::pack) elements of a key that are too many for its head row, in rows of a few kilobytes.
+//!
+//! ```text
+//! directory, in the head row   for each block in order: number · size · length of its bound · bound     (numbers are varints)
+//! row key of a block           key · 0xff · number 2
+//! ```
+//!
+//! A block holds the names from its bound up to the next one. The first also holds those below its bound. So an element takes two
+//! lookups and no seek, and a deletion reads only the directory.
+//!
+//! Blocks lie beside their head row, because a flush replaces only the rows of one table atomically. No element has their tag.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::pack::{Packer, StoredElements, common_prefix_len, take, take_number};
+use crate::edits::split_element_row;
+use crate::memtable::Row;
+use redynamo_base::codec::{DecodeError, Decoded, put_bytes, put_varint};
+use redynamo_base::limits::MAX_ROW_KEY_BYTES;
+
+const TAG: u8 = u8::MAX;
+/// A name above those of all elements and blocks.
+pub(super) const END_OF_KEY: &[u8] = &[TAG, u8::MAX];
+
+/// A block ends once it has this size.
+const BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4 << 10 };
+/// The limit of a head row's elements, or of its directory. Every read of the head reads them too.
+const MAX_HEAD_BYTES: usize = if cfg!(test) { 600 } else { 16 << 10 };
+/// The limit of a key's blocks together. A flush holds them in memory, and may have to unpack them all.
+const MAX_KEY_BYTES: usize = if cfg!(test) { 4_000 } else { 4 << 20 };
+
+/// An entry of a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BlockEntry<'a> {
+    pub(super) number: u16,
+    pub(super) size: usize,
+    pub(super) bound: &'a [u8],
+}
+
+pub(super) fn decode_directory(mut directory: &[u8]) -> Decoded<Vec<BlockEntry<'_>>> {
+    let mut entries = Vec::with_capacity(directory.len() / 6);
+    while !directory.is_empty() {
+        let number = take_number(&mut directory)?;
+        let (size, len) = (take_number(&mut directory)?, take_number(&mut directory)?);
+        entries.push(BlockEntry {
+            number: u16::try_from(number).map_err(|_| DecodeError::Invalid("block number"))?,
+            size: size.min(MAX_KEY_BYTES),
+            bound: take(&mut directory, len)?,
+        });
+    }
+    Ok(entries)
+}
+
+/// Returns the blocks that may hold names of `[from, to)`. An empty `to` means no upper bound.
+pub(super) fn blocks_within<'d, 'a>(
+    directory: &'d [BlockEntry<'a>],
+    (from, to): (&[u8], &[u8]),
+) -> &'d [BlockEntry<'a>] {
+    let later = directory.get(1..).unwrap_or_default();
+    let first = later.partition_point(|it| it.bound <= from);
+    let last = later.partition_point(|it| to.is_empty() || it.bound < to);
+    directory.get(first..=last).unwrap_or_default()
+}
+
+pub(super) fn block_name(number: u16) -> [u8; 3] {
+    let [high, low] = number.to_be_bytes();
+    [TAG, high, low]
+}
+
+#[inline]
+pub(crate) fn is_block_row(row: &[u8]) -> bool {
+    matches!(row, [.., TAG, _, _]) && matches!(split_element_row(row), Some((_, [TAG, _, _])))
+}
+
+/// Builds a packed key from its elements and the stored blocks that stay, which come in the order of their names.
+#[derive(Default)]
+pub(super) struct KeyPacker {
+    blocks: Vec<NextBlock>,
+    /// The size of `blocks`.
+    size: usize,
+    open: Packer,
+    /// The bound of the open block.
+    bound: Vec<u8>,
+    /// The last element of a full block, while the next has none.
+    last_name: Option<Vec<u8>>,
+}
+
+struct NextBlock {
+    bound: Vec<u8>,
+    size: usize,
+    /// `None` for a new block.
+    number: Option<u16>,
+    /// Empty for a block that stays.
+    elements: Vec<u8>,
+}
+
+/// What a flush writes for a packed key.
+pub(super) struct PackedKey {
+    pub(super) elements: StoredElements,
+    /// The new blocks under their names, in order.
+    pub(super) written: Vec<Row>,
+    /// The numbers of the stored blocks that stay.
+    pub(super) kept: BTreeSet<u16>,
+    pub(super) written_bytes: usize,
+    pub(super) size: usize,
+}
+
+impl KeyPacker {
+    /// Returns `None` if the key has become too large.
+    pub(super) fn push(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
+        if let Some(last) = self.last_name.take() {
+            let len = common_prefix_len(&last, name) + 1;
+            self.bound = name[..len.min(name.len())].to_vec();
+        }
+        if self.size + self.open.size_bytes() + value.len() > MAX_KEY_BYTES {
+            return None;
+        }
+        self.open.push(name, value);
+        if self.open.size_bytes() >= BLOCK_BYTES {
+            self.end_block();
+            self.last_name = Some(name.to_vec());
+        }
+        Some(())
+    }
+
+    /// Keeps a stored block, which holds the names up to `next_bound`.
+    pub(super) fn keep(&mut self, block: &BlockEntry, next_bound: &[u8]) {
+        self.end_block();
+        self.size += block.size;
+        self.blocks.push(NextBlock {
+            bound: block.bound.to_vec(),
+            size: block.size,
+            number: Some(block.number),
+            elements: Vec::new(),
+        });
+        (self.bound, self.last_name) = (next_bound.to_vec(), None);
+    }
+
+    fn end_block(&mut self) {
+        let elements = self.open.take();
+        let size = elements.len();
+        self.size += size;
+        match self.blocks.last_mut() {
+            _ if size == 0 => {}
+            // Otherwise each insertion into a full block would split off a tiny one.
+            Some(last) if last.number.is_none() && size < BLOCK_BYTES / 2 => {
+                last.elements.extend(elements);
+                last.size += size;
+            }
+            _ => self.blocks.push(NextBlock {
+                bound: std::mem::take(&mut self.bound),
+                size,
+                number: None,
+                elements,
+            }),
+        }
+    }
+
+    /// Returns `None` if the directory, or the row key of a block, would be too long.
+    pub(super) fn finish(mut self, key: &[u8]) -> Option<PackedKey> {
+        self.end_block();
+        let mut packed = PackedKey {
+            elements: StoredElements::Loose,
+            written: Vec::new(),
+            kept: self.blocks.iter().filter_map(|it| it.number).collect(),
+            written_bytes: 0,
+            size: self.size,
+        };
+        if packed.kept.is_empty() && self.size <= MAX_HEAD_BYTES {
+            let runs = self.blocks.into_iter().map(|it| it.elements);
+            if let Some(all) = runs.reduce(|all, run| [all, run].concat()) {
+                packed.elements = StoredElements::Packed(all.into());
+            }
+            packed.written_bytes = self.size;
+            return Some(packed);
+        }
+        let mut free = (0..u16::from(TAG) << 8).filter(|it| !packed.kept.contains(it));
+        let mut directory = Vec::new();
+        for block in self.blocks {
+            let number = block.number.or_else(|| free.next())?;
+            put_varint(&mut directory, number.into());
+            put_varint(&mut directory, block.size as u64);
+            put_bytes(&mut directory, &block.bound);
+            if block.number.is_none() {
+                packed.written_bytes += block.size;
+                packed
+                    .written
+                    .push(block_row(number, Some(&block.elements)));
+            }
+        }
+        packed.written_bytes += directory.len();
+        let fits = directory.len() <= MAX_HEAD_BYTES
+            && key.len() + block_name(0).len() <= MAX_ROW_KEY_BYTES;
+        packed.elements = StoredElements::Blocks(directory.into());
+        fits.then_some(packed)
+    }
+}
+
+/// Returns the change that writes or removes a block, under its name.
+pub(super) fn block_row(number: u16, elements: Option<&[u8]>) -> Row {
+    let name = block_name(number);
+    let both = Bytes::from([&name, elements.unwrap_or_default()].concat());
+    Row::new(both, name.len() as u16, elements.is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_format_is_stable() {
+        let mut packer = KeyPacker::default();
+        let kept = BlockEntry {
+            number: 0,
+            size: 300,
+            bound: b"",
+        };
+        packer.keep(&kept, b"\x01b");
+        for name in [b"\x01bat", b"\x01bee"] {
+            packer.push(name, &[7; BLOCK_BYTES]).unwrap();
+        }
+        let packed = packer.finish(b"key").unwrap();
+        let directory = b"\0\xac\x02\0\x01\xd3\x01\x02\x01b\x02\xd3\x01\x03\x01be";
+        assert_eq!(
+            packed.elements,
+            StoredElements::Blocks(directory[..].into())
+        );
+        let names = Vec::from_iter(packed.written.iter().map(Row::key));
+        assert_eq!(names, [b"\xff\0\x01", b"\xff\0\x02"]);
+    }
+
+    proptest! {
+        #[test]
+        fn random_bytes_do_not_panic(raw in prop::collection::vec(prop_oneof![0..6u8, any::<u8>()], 0..60)) {
+            if let Ok(directory) = decode_directory(&raw) {
+                blocks_within(&directory, (&[1], &[3]));
+            }
+        }
+    }
+}
