@@ -1,6 +1,5 @@
 //! Intersections, unions and differences of sets.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -13,6 +12,7 @@ use crate::elements::{break_if, put_persistent};
 use redynamo_base::kind::Kind;
 use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::positions::Positions;
 use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, KeyReader, View};
 use redynamo_resp::{Reply, ReplyShape};
@@ -141,11 +141,17 @@ fn among(
 }
 
 fn union(reader: &mut impl KeyReader, sets: &Sets) -> Result<Listed, CommandError> {
-    let (mut names, mut found) = (BTreeSet::new(), Listed::default());
+    let mut names = Positions::with_seed(reader.source().next_random());
+    let mut found = Listed::default();
     for (key, held) in sets {
         let Some(held) = held else { continue };
         ValueScan::of(key, *held).run(reader, &mut |element| {
-            if names.insert(element.name.to_vec()) {
+            let name_at = |at: usize| (0, found.get(at).name);
+            names.catch_up(found.len(), name_at);
+            if names
+                .find((0, element.name), found.len(), name_at)
+                .is_none()
+            {
                 found.push(element);
             }
             ControlFlow::Continue(())
