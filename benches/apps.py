@@ -4,6 +4,7 @@
     benches/apps.py --on redis1,1 cache logins       one node beside Redis
     benches/apps.py --on redis3,3 --rate 6000 steady three beside Redis with two replicas, at a fixed rate
     benches/apps.py --on waiting3,kvrocks1,3         beside Redis whose clients WAIT for one replica, and Kvrocks from the PATH
+    benches/apps.py --on kvrocks1,1 --memory 128 hgetall hset    with hashes of ten times the memory
     benches/apps.py --on 3,3+threads record          with four serving threads
     benches/apps.py --on 3,4,5 --apart 450 jobs      what further nodes cost, with 1 ms between them
     benches/apps.py --on 3,3+archive cache           what the archive costs
@@ -35,6 +36,7 @@ import nodes
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 LOADS = ["cache", "mget", "logins", "limiter", "lock", "jobs", "board", "stream", "counter", "record", "tags", "bullmq"]
 PREFIXES = {"bullmq": "bull", "bull": "bull", "bee-queue": "bq"}
+PROFILE_FIELDS, FIELD_BYTES = 20, 100
 COLUMNS = ["a second", "CPU", "busiest", "thread", "p50 ms", "p99 ms", "p99.9 ms"]
 
 
@@ -49,10 +51,22 @@ class Store:
         self.servers: list[nodes.Server] = []
         start = {"redis": self.start_redis, "waiting": self.start_redis, "kvrocks": self.start_kvrocks, "": self.start_nodes}
         self.ports = start[self.kind](stack, folders)
+        self.profiles = 10 * (options.memory << 20) // (PROFILE_FIELDS * FIELD_BYTES)
+        if self.profiles:
+            self.store_profiles()
         if "+archive" in name:
             nodes.ask(self.ports[0], "CONFIG SET archive-keep 1d")
         if "+link" in name:
             self.link(stack, Store(str(count), stack, options))
+
+    def store_profiles(self) -> None:
+        """Their values are random, so that they do not compress."""
+        for first in range(0, self.profiles, 10_000):
+            requests = []
+            for number in range(first, min(first + 10_000, self.profiles)):
+                fields = (word for at in range(PROFILE_FIELDS) for word in (f"field{at}", os.urandom(FIELD_BYTES)))
+                requests.append(nodes.request("HSET", f"profile:{number}", *fields))
+            subprocess.run(["redis-cli", "-p", str(self.ports[0]), "--pipe"], input=b"".join(requests), check=True, capture_output=True)
 
     def link(self, stack: contextlib.ExitStack, follower: "Store") -> None:
         relay = [self.options.generator, "--delay", 40_000, "--ports", ",".join(map(str, self.ports + follower.ports))]
@@ -85,6 +99,8 @@ class Store:
         port, [folder] = nodes.free_base(1), folders
         # It would start eight workers, and refuse the keys that the scripts of queues make up.
         settings = ["--workers", os.cpu_count(), "--lua-strict-key-accessing", "no"]
+        if memory := self.options.memory:
+            settings += ["--rocksdb.block_cache_size", memory // 2, "--rocksdb.write_buffer_size", memory // 8]
         words = ["kvrocks", "--bind", "127.0.0.1", "--port", port, "--dir", folder, *settings]
         self.servers.append(stack.enter_context(nodes.Server(words, port)))
         return [port]
@@ -99,7 +115,8 @@ class Store:
             words = [options.binary, "--bind", "127.0.0.1", "--port", port, "--dir", folder, "--cluster-announce-ip", host]
             joins = ["--join", f"{host}:{first + 10000}"] if self.servers else []
             threads = ["--io-threads", "4"] if "+threads" in self.name else []
-            self.servers.append(stack.enter_context(nodes.Node([*words, *joins, *threads], port, os.devnull)))
+            memory = ["--maxmemory", f"{options.memory}mb"] if options.memory else []
+            self.servers.append(stack.enter_context(nodes.Node([*words, *joins, *threads, *memory], port, os.devnull)))
         for port in ports:
             subprocess.run([options.binary, "wait", "--port", str(port)], check=True, capture_output=True, timeout=nodes.PATIENCE)
             time.sleep(0.5)
@@ -137,6 +154,7 @@ class Store:
             words = [options.generator, "--ports", ",".join(map(str, self.ports)), "--load", load, "--seconds", options.seconds]
             clients = options.clients * (len(self.ports) if options.each else 1)
             words += ["--wait", 1] if self.kind == "waiting" else []
+            words += ["--profiles", self.profiles] if self.profiles else []
             count, *latencies = self.figures_of([*words, "--clients", clients, *(["--rate", options.rate] if options.rate else [])])
             rate = count / options.seconds
         spent = [(after - earlier) / count for earlier, after in zip(before, self.cpu_micros(), strict=True)]
@@ -167,6 +185,7 @@ def main() -> None:
     parser.add_argument("--clients", type=int, default=50, help="for a queue library, the jobs that run at once")
     parser.add_argument("--each", action="store_true", help="that many clients for each node")
     parser.add_argument("--rate", type=int, help="operations a second")
+    parser.add_argument("--memory", type=int, default=0, help="MB for each node and for Kvrocks, which get hashes of ten times that")
     parser.add_argument("--apart", type=int, help="the delay of a message between nodes, in microseconds")
     options = parser.parse_args()
     if "waiting" in options.on and PREFIXES.keys() & options.loads:

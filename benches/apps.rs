@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! apps --ports 6379,6380 --load NAME [--seconds 5] [--clients 50] [--rate OPERATIONS_A_SECOND] [--wait REPLICAS]
+//!      [--profiles COUNT]
 //! apps --ports 16379,16380 --delay MICROSECONDS
 //! ```
 //!
@@ -51,6 +52,8 @@ struct Load {
     period: Option<Duration>,
     /// The number of replicas to `WAIT` for after an operation that writes.
     wait: Option<String>,
+    /// The number of hashes that `apps.py` has stored for the loads `hgetall` and `hset`.
+    profiles: u64,
 }
 
 fn main() {
@@ -84,6 +87,7 @@ fn main() {
         end: Instant::now() + Duration::from_secs_f64(number("--seconds").unwrap_or(5.0)),
         period: number("--rate").map(|rate| Duration::from_secs_f64(clients / rate)),
         wait: text("--wait").cloned(),
+        profiles: number("--profiles").unwrap_or(1.0) as u64,
     };
     let clients = ports
         .iter()
@@ -159,6 +163,13 @@ impl Load {
                 let labels = String::from_iter((0..30).map(|_| format!(" {}", any())));
                 format!("MULTI\nDEL labels:{key}\nSADD labels:{key}{labels}\nEXEC")
             }
+            ("hgetall", _) => format!("HGETALL profile:{}", unique % self.profiles),
+            ("hset", _) => format!(
+                "HSET profile:{} field{} {}",
+                unique % self.profiles,
+                percent % 20,
+                &value[..100]
+            ),
             (other, _) => panic!("no such load: {other}"),
         };
         let is_read = |line: &str| READS.iter().any(|name| line.starts_with(name));
