@@ -18,7 +18,7 @@
 //! to `FORMAT`. A directory without `FORMAT` thus holds no data, and an interrupted creation is simply repeated. Format 1 is
 //! refused. Format 2 has one tree per keyspace, and formats before 4 lack pages, blobs and staged batches. Format 5 adds
 //! checkpoints and their notes, intents, JSON, Bloom filters and trees with larger blocks. Format 6 adds edit lists in the log and
-//! packed keys in the tables; rows of format 5 stay valid beside them, so nothing is converted. An upgrade replaces
+//! packed keys and their blocks in the tables; rows of format 5 stay valid beside them, so nothing is converted. An upgrade replaces
 //! `FORMAT` as its last action, before any write in the new format. Files are replaced by writing and syncing a new file, renaming it,
 //! and syncing the directory.
 

@@ -110,7 +110,7 @@ impl TablesSnapshot {
             );
         };
         if let Some(loose) = self.get_stored(trees, space, row)? {
-            return Ok(Some(loose).filter(|_| !is_block_row(row)));
+            return Ok((!is_block_row(row)).then_some(loose));
         }
         let Some(head) = self.get_head(trees, &row_of(key, HEAD_NAME))? else {
             return Ok(None);
