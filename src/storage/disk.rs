@@ -49,7 +49,7 @@ use super::memtable::Memtable;
 use super::segment;
 use super::span::Span;
 use super::staged::{self, Stage, StagedFile};
-use super::tables::{Tables, damaged_store};
+use super::tables::{FlushStep, Tables, damaged_store};
 use super::wal::{self, RecoveredWal, SealedSegment, Wal, Writer};
 use super::{
     Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, RangeResult, RowIterator, Space,
@@ -600,13 +600,34 @@ impl Shared {
         self.wal
             .sync_through(oldest.marker)
             .map_err(|e| format!("the journal cannot be synced: {e}"))?;
-        self.tables.ingest(&oldest.memtable, oldest.marker)?;
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            let step = FlushStep::new(from, oldest.bytes, self.capacity());
+            next = (self.tables).ingest_step(&oldest.memtable, oldest.marker, &step)?;
+            if next.is_some() && !self.await_room_for_flush_step() {
+                return Ok(());
+            }
+        }
         // Keep the memtable in a variable, so that it is freed outside the lock.
         let gone = self.rows.write().sealed.remove(0);
         self.wal.remove(gone.marker.segment).map_err(text)?;
         self.notify_flushed();
         let staged = gone.staged.map(|it| staged::path_of(self.wal.dir(), it));
         staged.map_or(Ok(()), std::fs::remove_file).map_err(text)
+    }
+
+    /// Returns false if the store is closing. The flush is then repeated when it opens.
+    fn await_room_for_flush_step(&self) -> bool {
+        let must_wait = || {
+            self.check_not_failed().is_ok()
+                && (self.tables.is_merging_behind()
+                    || self.tables.awaits_reclaimed_space(self.capacity()))
+        };
+        let mut stopping = self.stopping.lock();
+        while !*stopping && must_wait() {
+            self.work.wait_for(&mut stopping, FLUSH_RECHECK);
+        }
+        !*stopping
     }
 
     /// Runs the merge thread, which merges tables and reclaims disk space until the store closes.

@@ -44,13 +44,13 @@ pub(super) use self::blocks::is_block_row;
 use self::moving::TreeSplits;
 pub(super) use self::reading::{FrozenTables, TablesSnapshot};
 use self::stale::StaleEstimate;
+pub(super) use self::write_back::FlushStep;
 use self::write_back::ingest;
 use super::capacity::DiskCapacity;
 use super::damage::is_data_loss;
 use super::disk_options::DiskOptions;
 use super::edits::split_element_row;
 use super::format::{DataDir, OpenError, parse_file_names};
-use super::memtable::Memtable;
 use super::span::Span;
 use super::wal::FlushPosition;
 use super::{
@@ -166,28 +166,6 @@ impl Tables {
     /// Takes a snapshot of one keyspace.
     pub(crate) fn snapshot_keyspace(&self, space: Space) -> FrozenTables {
         self.snapshot().frozen(self.trees_by_index(space), space)
-    }
-
-    /// Durably flushes a memtable to the tables, writing the flush position `marker` last. Idempotent.
-    pub(crate) fn ingest(&self, memtable: &Memtable, marker: FlushPosition) -> Result<(), String> {
-        let _alone = self.writing.lock();
-        self.run_update(|| {
-            for space in [
-                Space::Pages,
-                Space::Data,
-                Space::Hints,
-                Space::Node,
-                Space::Search,
-            ] {
-                if memtable.row_count(space) > 0 {
-                    self.ingest_and_count_stale(space, || {
-                        self.ingest_space(space, memtable, None)
-                    })?;
-                }
-            }
-            self.ingest_space(Space::Clocks, memtable, Some(marker))
-                .map(drop)
-        })
     }
 
     /// Runs a table update, unless an earlier one has failed. Converts fjall's errors and panics to messages.

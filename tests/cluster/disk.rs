@@ -340,6 +340,39 @@ fn make_room(wire: &mut Wire, delete: &str, count: usize) {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
+fn small_edits_of_packed_keys_do_not_fill_the_disk() {
+    // Each key is one stored row, or has blocks.
+    for fields in [100, 1_000] {
+        let (_dir, _disk, node) = on_a_small_disk(disk_mb(), &[]);
+        let (mut wire, keys) = (node.wire(), disk_mb() * MIB / 2 / (110 * fields));
+        let mut rng = redynamo::base::rng::Rng::new(1);
+        let mut insist = |requests: &[Vec<u8>]| {
+            wait_until("the writes are taken", || {
+                !wire.pipeline(requests).iter().any(Value::is_error)
+            })
+        };
+        for key in 0..keys {
+            let mut words = vec![b"HSET".to_vec(), key.to_string().into()];
+            for field in 0..fields {
+                let value = (0..100).map(|_| rng.next_u64() as u8);
+                words.extend([field.to_string().into(), value.collect()]);
+            }
+            insist(&[request(&words)]);
+        }
+        for _ in 0..200 {
+            let mut any = |count: usize| rng.below(count as u64).to_string();
+            let edit = |_| request(&["HSET", &any(keys), &any(fields), "x"]);
+            insist(&Vec::from_iter((0..100).map(edit)));
+        }
+        wait_until("all is flushed", || {
+            node.figure("redynamo_storage_flushes_pending") == 0
+        });
+        assert!(!node.log().contains("No space left"), "{}", node.log());
+    }
+}
+
+#[test]
+#[ignore = "needs root, to mount a small disk"]
 fn writes_resume_soon_after_keys_are_deleted_from_a_full_disk() {
     let (_dir, _disk, mut node) = on_a_small_disk(disk_mb(), &[]);
     let mut wire = node.wire();

@@ -111,6 +111,7 @@ VARIANTS = {
     "a-split-key-is-packed": Variant(KEY_TESTS, [(KEY_WRITER, "!self.snapshot.cuts.is_within(Space::Data, self.key)", "(WRONG || @)")]),
     "a-damaged-key-is-not-marked": Variant(KEY_TESTS, [(KEY_WRITER, "*is_lost |= read.is_none()", "@ && !WRONG")]),
     "a-damaged-head-is-not-marked": Variant(KEY_TESTS, [(KEY_WRITER, "(None, Some(StoredElements::Lost)", "@.filter(|_| !WRONG)")]),
+    "a-flush-stops-after-its-first-step": Variant(KEY_TESTS, [(WRITE_BACK, "return Ok(Some(next));", "if !WRONG { @ }")]),
     "a-replaced-block-stays": Variant(KEY_TESTS, [(KEY_WRITER, "!packed.kept.contains(number)", "@ && !WRONG")]),
     "an-edit-at-a-bound-goes-to-the-block-before": Variant(KEY_TESTS, [(KEY_WRITER, "edit.key() < end", "@ || WRONG && edit.key() == end")]),
     "a-new-block-takes-the-number-of-a-kept-one": Variant(KEY_TESTS, [(BLOCKS, "!packed.kept.contains(it)", "WRONG || @")]),

@@ -27,6 +27,7 @@ const ROOM: DiskCapacity = DiskCapacity {
     free: 1 << 30,
     size: 64 << 8,
 };
+const FULL: DiskCapacity = DiskCapacity { free: 0, ..ROOM };
 const KEYS: u64 = 6;
 const NAMES: u64 = 120;
 
@@ -209,16 +210,16 @@ fn keys_read_like_rows_through_flushes_repeated_flushes_copies_and_restarts() {
             match rng.below(40) {
                 0..4 => store.begin_flush(),
                 4..8 => flush_oldest(&store),
-                // As after a crash just before the end of a flush.
+                // As after a crash within a flush.
                 8..10 => {
+                    let (mut next, tables) = (Some(Bytes::new()), &store.shared.tables);
                     let oldest = store.shared.rows.read().sealed.first().cloned();
-                    oldest.map(|it| {
-                        store
-                            .shared
-                            .tables
-                            .ingest_space(Space::Data, &it.memtable, None)
-                            .unwrap()
-                    });
+                    while let Some((from, oldest)) = next.zip(oldest.as_ref()) {
+                        let step = FlushStep::new(from, rng.below(3_000), FULL);
+                        let written =
+                            tables.ingest_space(Space::Data, &oldest.memtable, None, &step);
+                        next = written.unwrap().1.filter(|_| rng.chance(0.7));
+                    }
                 }
                 10..12 => {
                     _ = store
@@ -321,6 +322,34 @@ fn keys_that_keep_getting_scattered_edits_become_loose_but_not_all_at_once() {
     assert_eq!(flush_all(20, 20, true), 0);
     let loose = Vec::from_iter((0..40).map(|turn| flush_all(1, 20 + turn % 2, false)));
     assert!(loose[0] < 15 && loose[39] > 35, "{loose:?}");
+}
+
+#[test]
+fn a_flush_in_steps_writes_every_key_and_unpacks_none_on_a_full_disk() {
+    let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let (store, mut steps) = (open(tmp.path()), 0);
+    let all =
+        |count, len, is_whole| (0..40).flat_map(move |key| put_elements(key, count, len, is_whole));
+    let (rows, _) = flush_batch(&store, &mut model, all(20, 20, true).collect());
+    write(&store, &mut model, all(1, 21, false).collect());
+    store.begin_flush();
+    let (oldest, tables) = (
+        store.shared.rows.write().sealed.remove(0),
+        &store.shared.tables,
+    );
+    let mut next = Some(Bytes::new());
+    while let Some(from) = next {
+        assert_ne!(tables.flush_position(), Ok(oldest.marker));
+        let step = FlushStep::new(from, 2_000, FULL);
+        next = tables
+            .ingest_step(&oldest.memtable, oldest.marker, &step)
+            .unwrap();
+        tables.copy_live_rows(Space::Data, ROOM).unwrap();
+        steps += 1;
+    }
+    assert_eq!((steps, tables.flush_position()), (10, Ok(oldest.marker)));
+    assert_eq!(stored_row_count(&store), rows);
+    assert_reads_match(&store, &model, &mut Rng::new(1), "after the steps");
 }
 
 #[test]

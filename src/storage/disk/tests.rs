@@ -222,7 +222,12 @@ fn crash_during_a_flush_neither_loses_nor_resurrects_rows() {
         let found =
             wal::recover(&dir.wal_dir(), tables.flush_position().unwrap(), boot_id()).unwrap();
         tables
-            .ingest_space(Space::Hints, &found.sealed[0].memtable, None)
+            .ingest_space(
+                Space::Hints,
+                &found.sealed[0].memtable,
+                None,
+                &FlushStep::ALL,
+            )
             .unwrap();
     }
     check(&half, "between two spaces");

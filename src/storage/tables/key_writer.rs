@@ -79,7 +79,8 @@ impl<'a> KeyWriter<'a> {
         })
     }
 
-    pub(super) fn write(&self, rng: &mut Rng, write: &mut RowSink) -> Result<(), Error> {
+    /// Without `chance`, a key stays packed if it can.
+    pub(super) fn write(&self, chance: Option<&mut Rng>, write: &mut RowSink) -> Result<(), Error> {
         let mut is_lost = self.stored == StoredElements::Lost && !self.edits.is_whole();
         let directory = match &self.stored {
             StoredElements::Blocks(raw) => unless_lost(self.snapshot.directory(raw), &mut is_lost)?,
@@ -97,7 +98,7 @@ impl<'a> KeyWriter<'a> {
             &directory[..]
         };
         let packed = if !is_lost && self.may_pack() {
-            unless_damaged(self.pack(directory, rng))?.flatten()
+            unless_damaged(self.pack(directory, chance))?.flatten()
         } else {
             None
         };
@@ -160,7 +161,7 @@ impl<'a> KeyWriter<'a> {
     fn pack(
         &self,
         directory: &[BlockEntry],
-        rng: &mut Rng,
+        chance: Option<&mut Rng>,
     ) -> Result<Option<PackedKey>, StoreError> {
         let (mut packer, mut edited) = (KeyPacker::default(), 0);
         let size = |row: &Row| row.key().len() + row.value_slice().map_or(0, <[u8]>::len);
@@ -193,7 +194,8 @@ impl<'a> KeyWriter<'a> {
         let pays = |packed: &PackedKey| {
             let free = FREE_BYTES.max(edited * FREE_BYTES_PER_EDITED_BYTE);
             let wasted = packed.written_bytes.saturating_sub(free);
-            wasted == 0 || rng.below((UNPACKING_COST * packed.size).max(1) as u64) >= wasted as u64
+            let cost = (UNPACKING_COST * packed.size).max(1);
+            chance.is_none_or(|rng| rng.below(cost as u64) >= wasted as u64)
         };
         Ok(packer.finish(self.key).filter(pays))
     }

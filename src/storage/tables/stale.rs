@@ -11,7 +11,7 @@ use super::super::memtable::{Content, Rows};
 use super::super::span::Span;
 use super::block_size::BLOCK_SIZES;
 use super::blocks::decode_directory;
-use super::moving::uses_copying_compaction;
+use super::moving::{MIN_FREE_BYTES_TO_COPY, uses_copying_compaction};
 use super::pack::StoredElements;
 use super::{Space, Tables};
 use crate::edits::{HEAD_NAME, row_of};
@@ -82,13 +82,13 @@ impl StaleEstimate {
 impl Tables {
     /// Calls `ingestion`, which writes a memtable to sorted tables. Then updates the estimates of the compression ratio and of
     /// the bytes that overwritten or deleted rows occupy.
-    pub(super) fn ingest_and_count_stale(
+    pub(super) fn ingest_and_count_stale<T>(
         &self,
         space: Space,
-        ingestion: impl FnOnce() -> Result<FlushedBytes, Error>,
-    ) -> Result<(), Error> {
+        ingestion: impl FnOnce() -> Result<(FlushedBytes, T), Error>,
+    ) -> Result<T, Error> {
         let before = self.db.seqno();
-        let FlushedBytes { written, replaced } = ingestion()?;
+        let (FlushedBytes { written, replaced }, result) = ingestion()?;
         let ingested = |tree: &Keyspace| -> u64 {
             let version = tree.tree.current_version();
             let tables = version.iter_tables();
@@ -103,7 +103,7 @@ impl Tables {
             stale.written = stale.written.saturating_add(written);
             stale.stored = stale.stored.saturating_add(stored);
         }
-        Ok(())
+        Ok(result)
     }
 
     /// Estimates the uncompressed bytes in tables that the `entries` of a memtable overwrite or delete.
@@ -134,6 +134,19 @@ impl Tables {
         // A tombstone repeats the key, and is dropped together with the row.
         let keys = row.len() as u64 * (1 + u64::from(is_removed));
         size.ok().flatten().map_or(0, |size| u64::from(size) + keys)
+    }
+
+    /// Returns whether the next step of a flush should wait: more disk space is stale than free, and compaction can reclaim it.
+    pub(crate) fn awaits_reclaimed_space(&self, capacity: DiskCapacity) -> bool {
+        let space = Space::Data;
+        let stale = (1.0 - self.live_fraction(space)) * self.stored_bytes(space) as f64;
+        let will_copy = || {
+            self.is_worth_rewriting(space, 0, capacity, true)
+                && self.has_space_to_copy(space, capacity)
+        };
+        (MIN_FREE_BYTES_TO_COPY..stale as u64).contains(&capacity.free)
+            && !self.has_met_damage.load(Relaxed)
+            && (self.is_copying(space) || will_copy())
     }
 
     /// Returns whether an idle store would rewrite a keyspace after a flush that makes `more` of its bytes obsolete.

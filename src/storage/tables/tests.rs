@@ -12,6 +12,7 @@ use super::manifest::MAX_RUNS;
 use super::merging::{RUNS_BEHIND, RUNS_CONGESTED, RUNS_FULL, level_0_runs};
 use super::moving::MIN_FREE_BYTES_TO_COPY;
 use super::*;
+use crate::memtable::Memtable;
 use crate::memtable::Row;
 use redynamo_base::rng::Rng;
 
@@ -530,6 +531,12 @@ fn lookups_and_ranges_are_exact_at_the_borders_of_index_partitions() {
 }
 
 impl Tables {
+    /// Flushes in one step.
+    pub(crate) fn ingest(&self, memtable: &Memtable, marker: FlushPosition) -> Result<(), String> {
+        self.ingest_step(memtable, marker, &FlushStep::ALL)
+            .map(drop)
+    }
+
     pub(crate) fn count_stored_rows(&self) -> usize {
         let trees = self.trees_by_index(Space::Data);
         self.snapshot()

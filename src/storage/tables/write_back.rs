@@ -1,4 +1,7 @@
 //! Writes a memtable to the tables. Each key is written once, however often it has changed, and not at all if it came and went.
+//!
+//! A flush can write far more than its segment holds, because an edit of a few bytes rewrites a block. It therefore goes in steps
+//! that fit the free disk space, and compaction reclaims the replaced blocks between them.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,6 +15,7 @@ use super::pack::{StoredElements, StoredHead};
 use super::reading::may_be_packed;
 use super::stale::{FlushedBytes, Sampler};
 use super::{Tables, encode_marker, manifest};
+use crate::capacity::DiskCapacity;
 use crate::memtable::Memtable;
 use crate::span::Span;
 use crate::wal::FlushPosition;
@@ -21,49 +25,116 @@ use redynamo_base::rng::Rng;
 /// Takes rows in order; `None` removes one.
 pub(super) type RowSink<'a> = dyn FnMut(Bytes, Option<Bytes>) -> Result<(), Error> + 'a;
 
+/// A step may take this part of the free disk space beyond the size of its segment.
+const FREE_BYTES_PER_STEP_BYTE: u64 = 16;
+
+/// The part of a flush that is written next.
+#[derive(Debug, Clone)]
+pub(crate) struct FlushStep {
+    /// The head row with which it begins; empty for the first step.
+    from: Bytes,
+    /// It ends after the key with which it has written this much.
+    max_bytes: u64,
+    /// Whether there is space for keys to become loose by choice, which makes them up to three times as large.
+    may_unpack: bool,
+}
+
+impl FlushStep {
+    pub(crate) const ALL: FlushStep = FlushStep {
+        from: Bytes::new(),
+        max_bytes: u64::MAX,
+        may_unpack: true,
+    };
+
+    pub(crate) fn new(from: Bytes, segment_bytes: u64, capacity: DiskCapacity) -> FlushStep {
+        FlushStep {
+            from,
+            max_bytes: segment_bytes.saturating_add(capacity.free / FREE_BYTES_PER_STEP_BYTE),
+            may_unpack: !capacity.is_nearly_full(),
+        }
+    }
+}
+
 impl Tables {
-    /// Flushes one keyspace of a memtable to tables. Also stores `marker`, the flushed WAL position, if given.
+    /// Durably writes one step of a flush, and returns where the next begins. The last one stores `marker`. Idempotent.
+    pub(crate) fn ingest_step(
+        &self,
+        memtable: &Memtable,
+        marker: FlushPosition,
+        step: &FlushStep,
+    ) -> Result<Option<Bytes>, String> {
+        let _alone = self.writing.lock();
+        let ingest = |space, step: &FlushStep| {
+            if memtable.row_count(space) == 0 {
+                return Ok(None);
+            }
+            self.ingest_and_count_stale(space, || self.ingest_space(space, memtable, None, step))
+        };
+        self.run_update(|| {
+            if step.from.is_empty() {
+                ingest(Space::Pages, &FlushStep::ALL)?;
+            }
+            if let Some(next) = ingest(Space::Data, step)? {
+                return Ok(Some(next));
+            }
+            for space in [Space::Hints, Space::Node, Space::Search] {
+                ingest(space, &FlushStep::ALL)?;
+            }
+            self.ingest_space(Space::Clocks, memtable, Some(marker), &FlushStep::ALL)?;
+            Ok(None)
+        })
+    }
+
+    /// Flushes one keyspace of a memtable to tables. Also stores `marker`, the flushed WAL position, if given. Returns where the
+    /// next step begins.
     pub(crate) fn ingest_space(
         &self,
         space: Space,
         memtable: &Memtable,
         marker: Option<FlushPosition>,
-    ) -> Result<FlushedBytes, Error> {
+        step: &FlushStep,
+    ) -> Result<(FlushedBytes, Option<Bytes>), Error> {
         let (stored, marker) = (self.snapshot(), marker.map(encode_marker));
         let mut sampler = Sampler::new(memtable.range(space, b"", b"").estimate_row_count());
-        let (mut bytes, mut rng) = (FlushedBytes::default(), Rng::new(self.db.seqno()));
-        for (tree, from, to) in stored
-            .cuts
-            .ranges_by_tree(space, b"", b"")
-            .into_iter()
-            .flatten()
-        {
+        let mut chance = step.may_unpack.then(|| Rng::new(self.db.seqno()));
+        let (mut bytes, mut next) = (FlushedBytes::default(), None);
+        let ranges = stored.cuts.ranges_by_tree(space, &step.from, b"");
+        for (tree, from, to) in ranges.into_iter().flatten() {
             let span = Span::new(space, from, to);
             // Record the flushed WAL position only with the last key range, once all other rows are written.
             let marker = marker.clone().filter(|_| to.is_empty());
             ingest(self.tree(space, tree), marker, |table| {
-                let mut write = |row: Bytes, value: Option<Bytes>| {
-                    if !span.contains(&row) {
-                        return Ok(());
+                for entry in memtable.entries(&span) {
+                    // A key that has begun in the other tree is finished first.
+                    if bytes.written > step.max_bytes && span.contains(entry.key()) {
+                        next = Some(entry.key_bytes());
+                        break;
                     }
-                    bytes.written += (row.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-                    bytes.replaced +=
-                        sampler.weigh(|| self.bytes_of_stored_row(space, &row, value.is_none()));
-                    table(row, value)
-                };
-                memtable
-                    .entries(&span)
-                    .try_for_each(|entry| match entry.elements() {
+                    let mut write = |row: Bytes, value: Option<Bytes>| {
+                        if !span.contains(&row) {
+                            return Ok(());
+                        }
+                        bytes.written += (row.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+                        bytes.replaced += sampler
+                            .weigh(|| self.bytes_of_stored_row(space, &row, value.is_none()));
+                        table(row, value)
+                    };
+                    match entry.elements() {
                         Some(edits) => KeyWriter::new(self, &stored, &entry, edits)?
-                            .write(&mut rng, &mut write),
+                            .write(chance.as_mut(), &mut write)?,
                         None => write(
                             entry.key_bytes(),
                             entry.value().map(|it| plain_value(space, entry.key(), it)),
-                        ),
-                    })
+                        )?,
+                    }
+                }
+                Ok(())
             })?;
+            if next.is_some() {
+                break;
+            }
         }
-        Ok(bytes)
+        Ok((bytes, next))
     }
 
     /// From now on, every key that is flushed is written loose.
