@@ -301,12 +301,17 @@ fn a_flush_rewrites_only_the_blocks_with_edits_and_a_deletion_removes_all() {
     assert_eq!(flush_batch(&store, &mut model, edit), (rows, 2));
 
     let mut list = EditListWriter::default();
+    (0..60).for_each(|number| list.push(&name(2 * number), None));
+    let hash_removal = vec![Change::edit_elements(head(0), list.take(false))];
+    let (left, _) = flush_batch(&store, &mut model, hash_removal);
+    assert!(left <= rows / 2 + 2, "{left} of {rows}");
+
     (0..120).for_each(|number| list.push(&name(number), None));
     let deletion = vec![
         Change::remove(Space::Data, head(0)),
         Change::edit_elements(head(0), list.take(true)),
     ];
-    assert_eq!(flush_batch(&store, &mut model, deletion), (0, rows));
+    assert_eq!(flush_batch(&store, &mut model, deletion), (0, left));
 }
 
 #[test]

@@ -81,6 +81,8 @@ pub(super) struct KeyPacker {
     /// The size of `blocks`.
     size: usize,
     open: Packer,
+    /// The number of elements in the new blocks.
+    pushed: usize,
     /// The bound of the open block.
     bound: Vec<u8>,
     /// The last element of a full block, while the next has none.
@@ -105,6 +107,8 @@ pub(super) struct PackedKey {
     pub(super) kept: BTreeSet<u16>,
     pub(super) written_bytes: usize,
     pub(super) size: usize,
+    /// An estimate: it takes the blocks that stay to be like the new ones.
+    pub(super) element_count: usize,
 }
 
 impl KeyPacker {
@@ -118,6 +122,7 @@ impl KeyPacker {
             return None;
         }
         self.open.push(name, value);
+        self.pushed += 1;
         if self.open.size_bytes() >= BLOCK_BYTES {
             self.end_block();
             self.last_name = Some(name.to_vec());
@@ -161,19 +166,22 @@ impl KeyPacker {
     /// Returns `None` if the directory, or the row key of a block, would be too long.
     pub(super) fn finish(mut self, key: &[u8]) -> Option<PackedKey> {
         self.end_block();
+        let new_bytes = self.blocks.iter().map(|it| it.elements.len()).sum();
         let mut packed = PackedKey {
             elements: StoredElements::Loose,
             written: Vec::new(),
             kept: self.blocks.iter().filter_map(|it| it.number).collect(),
-            written_bytes: 0,
+            written_bytes: new_bytes,
             size: self.size,
+            element_count: (self.pushed * self.size)
+                .checked_div(new_bytes)
+                .unwrap_or(0),
         };
         if packed.kept.is_empty() && self.size <= MAX_HEAD_BYTES {
             let runs = self.blocks.into_iter().map(|it| it.elements);
             if let Some(all) = runs.reduce(|all, run| [all, run].concat()) {
                 packed.elements = StoredElements::Packed(all.into());
             }
-            packed.written_bytes = self.size;
             return Some(packed);
         }
         let mut free = (0..u16::from(TAG) << 8).filter(|it| !packed.kept.contains(it));
@@ -184,7 +192,6 @@ impl KeyPacker {
             put_varint(&mut directory, block.size as u64);
             put_bytes(&mut directory, &block.bound);
             if block.number.is_none() {
-                packed.written_bytes += block.size;
                 packed
                     .written
                     .push(block_row(number, Some(&block.elements)));

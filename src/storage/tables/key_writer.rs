@@ -29,12 +29,12 @@ use crate::memtable::{Elements, Row};
 use crate::{Space, StoreError};
 use redynamo_base::rng::Rng;
 
-/// Rewriting this much of a packed key costs about as much as writing one row.
+/// A flush may rewrite this much of a packed key for any edit, since rows would take more disk space and more time to read.
 const FREE_BYTES: usize = if cfg!(test) { 300 } else { 1 << 10 };
-/// A flush may also rewrite this many times the size of the edits, which as rows would cost as much.
+/// It may also rewrite this many times the size of the edits.
 const FREE_BYTES_PER_EDITED_BYTE: usize = 4;
-/// Writing and merging all elements of a key as rows costs this many times as much as packing them.
-const UNPACKING_COST: usize = if cfg!(test) { 4 } else { 16 };
+/// Writing and merging a row costs as much as this many packed bytes, besides its own.
+const ROW_COST_BYTES: usize = if cfg!(test) { 75 } else { 300 };
 
 pub(super) struct KeyWriter<'a> {
     tables: &'a Tables,
@@ -194,7 +194,7 @@ impl<'a> KeyWriter<'a> {
         let pays = |packed: &PackedKey| {
             let free = FREE_BYTES.max(edited * FREE_BYTES_PER_EDITED_BYTE);
             let wasted = packed.written_bytes.saturating_sub(free);
-            let cost = (UNPACKING_COST * packed.size).max(1);
+            let cost = 1 + packed.size + packed.element_count * ROW_COST_BYTES;
             chance.is_none_or(|rng| rng.below(cost as u64) >= wasted as u64)
         };
         Ok(packer.finish(self.key).filter(pays))
