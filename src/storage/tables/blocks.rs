@@ -18,7 +18,6 @@ use super::pack::{Packer, StoredElements, common_prefix_len, take, take_number};
 use crate::edits::split_element_row;
 use crate::memtable::Row;
 use redynamo_base::codec::{DecodeError, Decoded, put_bytes, put_varint};
-use redynamo_base::limits::MAX_ROW_KEY_BYTES;
 
 const TAG: u8 = u8::MAX;
 /// A name above those of all elements and blocks.
@@ -30,6 +29,10 @@ const BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4 << 10 };
 const MAX_HEAD_BYTES: usize = if cfg!(test) { 600 } else { 16 << 10 };
 /// The limit of a key's blocks together. A flush holds them in memory, and may have to unpack them all.
 const MAX_KEY_BYTES: usize = if cfg!(test) { 4_000 } else { 4 << 20 };
+/// The limit of the average row key of elements, beyond a few long ones. Packing drops what row keys share, so longer ones could
+/// unpack to a thousand times their size, in memory or in the indexes of tables.
+const MAX_MEAN_ROW_KEY_BYTES: usize = 256;
+const MAX_LONG_ROW_KEY_BYTES: usize = 2 * MAX_HEAD_BYTES;
 
 /// An entry of a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +84,9 @@ pub(super) struct KeyPacker {
     /// The size of `blocks`.
     size: usize,
     open: Packer,
-    /// The number of elements in the new blocks.
+    /// The number of elements in the new blocks, and the size of their row keys.
     pushed: usize,
+    row_key_bytes: usize,
     /// The bound of the open block.
     bound: Vec<u8>,
     /// The last element of a full block, while the next has none.
@@ -113,16 +117,19 @@ pub(super) struct PackedKey {
 
 impl KeyPacker {
     /// Returns `None` if the key has become too large.
-    pub(super) fn push(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
+    pub(super) fn push(&mut self, key: &[u8], name: &[u8], value: &[u8]) -> Option<()> {
+        self.pushed += 1;
+        self.row_key_bytes += key.len() + name.len();
+        if self.row_key_bytes > MAX_LONG_ROW_KEY_BYTES + self.pushed * MAX_MEAN_ROW_KEY_BYTES
+            || self.size + self.open.size_bytes() + value.len() > MAX_KEY_BYTES
+        {
+            return None;
+        }
         if let Some(last) = self.last_name.take() {
             let len = common_prefix_len(&last, name) + 1;
             self.bound = name[..len.min(name.len())].to_vec();
         }
-        if self.size + self.open.size_bytes() + value.len() > MAX_KEY_BYTES {
-            return None;
-        }
         self.open.push(name, value);
-        self.pushed += 1;
         if self.open.size_bytes() >= BLOCK_BYTES {
             self.end_block();
             self.last_name = Some(name.to_vec());
@@ -163,8 +170,8 @@ impl KeyPacker {
         }
     }
 
-    /// Returns `None` if the directory, or the row key of a block, would be too long.
-    pub(super) fn finish(mut self, key: &[u8]) -> Option<PackedKey> {
+    /// Returns `None` if the directory would be too long.
+    pub(super) fn finish(mut self) -> Option<PackedKey> {
         self.end_block();
         let new_bytes = self.blocks.iter().map(|it| it.elements.len()).sum();
         let mut packed = PackedKey {
@@ -198,8 +205,7 @@ impl KeyPacker {
             }
         }
         packed.written_bytes += directory.len();
-        let fits = directory.len() <= MAX_HEAD_BYTES
-            && key.len() + block_name(0).len() <= MAX_ROW_KEY_BYTES;
+        let fits = directory.len() <= MAX_HEAD_BYTES;
         packed.elements = StoredElements::Blocks(directory.into());
         fits.then_some(packed)
     }
@@ -228,9 +234,9 @@ mod tests {
         };
         packer.keep(&kept, b"\x01b");
         for name in [b"\x01bat", b"\x01bee"] {
-            packer.push(name, &[7; BLOCK_BYTES]).unwrap();
+            packer.push(b"key", name, &[7; BLOCK_BYTES]).unwrap();
         }
-        let packed = packer.finish(b"key").unwrap();
+        let packed = packer.finish().unwrap();
         let directory = b"\0\xac\x02\0\x01\xd3\x01\x02\x01b\x02\xd3\x01\x03\x01be";
         assert_eq!(
             packed.elements,
@@ -238,6 +244,16 @@ mod tests {
         );
         let names = Vec::from_iter(packed.written.iter().map(Row::key));
         assert_eq!(names, [b"\xff\0\x01", b"\xff\0\x02"]);
+    }
+
+    #[test]
+    fn only_a_few_long_row_keys_are_packed_however_much_they_share() {
+        let long = [1; 500];
+        for (key, stem) in [(&long[..], &b""[..]), (b"", &long)] {
+            let mut packer = KeyPacker::default();
+            let is_packed = |last: &u8| packer.push(key, &[stem, &[*last]].concat(), b"").is_some();
+            assert_eq!((0..100).take_while(is_packed).count(), 4);
+        }
     }
 
     proptest! {

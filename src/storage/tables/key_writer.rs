@@ -6,8 +6,8 @@
 //! | packed | not whole | packed: only the blocks that have edits |
 //! | loose | not whole | loose: only the edited rows |
 //!
-//! A key becomes loose if it outgrows its blocks, or keeps getting a few scattered edits: a block is rewritten for each of those,
-//! where a row would do.
+//! A key becomes loose if it outgrows its blocks, has long names, or keeps getting a few scattered edits: a block is rewritten for
+//! each of those, where a row would do.
 //!
 //! All rows of a key go into one table, so a flush that is repeated after a crash finds the key either unchanged or done. The
 //! exception is a key that a [copying compaction](super::moving) has split between two trees, which therefore becomes loose.
@@ -182,7 +182,7 @@ impl<'a> KeyWriter<'a> {
             let own = std::iter::from_fn(|| edits.next_if(is_within));
             for row in merge_rows(own, self.snapshot.unpack(b"", &stored)?.into_iter()) {
                 if let Some(value) = row.value_slice()
-                    && packer.push(row.key(), value).is_none()
+                    && packer.push(self.key, row.key(), value).is_none()
                 {
                     return Ok(None);
                 }
@@ -197,7 +197,7 @@ impl<'a> KeyWriter<'a> {
             let cost = 1 + packed.size + packed.element_count * ROW_COST_BYTES;
             chance.is_none_or(|rng| rng.below(cost as u64) >= wasted as u64)
         };
-        Ok(packer.finish(self.key).filter(pays))
+        Ok(packer.finish().filter(pays))
     }
 
     fn read_block(&self, block: &BlockEntry) -> Result<Bytes, StoreError> {
