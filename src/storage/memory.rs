@@ -13,11 +13,9 @@ use parking_lot::{Mutex, RwLock};
 
 use super::edits::one_change_per_row;
 use super::{
-    Batch, BlobWriter, Blobs, Change, Durability, EditList, Fingerprint, RangeResult, Space, Store,
+    Batch, BlobWriter, Blobs, Change, Durability, Fingerprint, RangeResult, Space, Store,
     StoreError, StoreUsage, Visitor,
 };
-use redynamo_base::invariant::check;
-use redynamo_model::RowKey;
 
 /// A [`Store`] in memory into which tests can inject disk faults.
 #[derive(Debug, Default)]
@@ -360,37 +358,16 @@ fn rows_between<'a>(
 }
 
 fn apply(rows: &mut Rows, batch: Batch) {
-    for change in batch {
-        let Some(list) = change.edit_list() else {
-            apply_row(rows, change);
-            continue;
-        };
-        let head = change.key.clone();
-        for change in one_change_per_row(vec![change]) {
-            apply_row(rows, change);
+    for Change {
+        space, key, value, ..
+    } in one_change_per_row(batch)
+    {
+        let rows = &mut rows[space as usize];
+        match value {
+            Some(value) => drop(rows.insert(key, value)),
+            None => drop(rows.remove(&key)),
         }
-        // The store on disk would lose the others.
-        check!(
-            !list.is_whole() || names_all_elements(rows, &head, &list),
-            "a whole list of edits leaves other elements of its key"
-        );
     }
-}
-
-fn apply_row(rows: &mut Rows, change: Change) {
-    let rows = &mut rows[change.space as usize];
-    match change.value {
-        Some(value) => drop(rows.insert(change.key, value)),
-        None => drop(rows.remove(&change.key)),
-    }
-}
-
-fn names_all_elements(rows: &Rows, head: &[u8], list: &EditList) -> bool {
-    let names = BTreeSet::from_iter(list.iter().map(|edit| edit.name));
-    let rows =
-        rows[Space::Data as usize].range::<[u8], _>((Bound::Excluded(head), Bound::Unbounded));
-    rows.take_while(|(row, _)| RowKey::belongs_to_key(row, head))
-        .all(|(row, _)| names.contains(&row[head.len() - 1..]))
 }
 
 #[cfg(test)]

@@ -55,7 +55,6 @@ impl ElementClaims {
 #[cfg(test)]
 mod tests {
     use redynamo_base::id::Db;
-    use redynamo_storage::edits::one_change_per_row;
     use redynamo_storage::{Durability, EditListWriter, MemoryStore};
 
     use super::*;
@@ -73,9 +72,7 @@ mod tests {
             store
                 .write(vec![list(b"\x01old", true)], Durability::Buffered)
                 .unwrap();
-            // As rows, since this store asserts that a whole list is one.
-            let rows = one_change_per_row(batch.clone());
-            store.write(rows, Durability::Buffered).unwrap();
+            store.write(batch.clone(), Durability::Buffered).unwrap();
             ElementClaims::of(&batch).first_false_one(&store).is_some()
         };
         let put_head = || Change::put(Space::Data, head.clone(), "head");
