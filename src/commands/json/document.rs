@@ -244,7 +244,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         self.rows_below(&node.address, usize::from(node.record.may_have_children))
     }
 
-    /// Reads the rows nested in a JSON value in order, one nesting level at a time. Reads the first `levels` levels unconditionally, and
+    /// Reads the rows nested in a JSON value, one nesting level at a time. Reads the first `levels` levels unconditionally, and
     /// continues as long as a row in the last level read may have children.
     pub(crate) fn rows_below(
         &mut self,

@@ -108,7 +108,7 @@ impl<'a, 'd> Editor<'a, 'd> {
 
     /// Removes a JSON object member or array element.
     pub(crate) fn remove(&mut self, node: &Node) -> Result<()> {
-        self.remove_below(&node.address, node.record.may_have_children.into(), &[])?;
+        self.remove_below(&node.address, node.record.may_have_children.into())?;
         self.remove_row(&node.address)
     }
 
@@ -176,7 +176,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         // Convert the value to rows first, so that size limits are checked before the expensive writes.
         let mut rows = Vec::new();
         self.flatten(address.clone(), ordinal, value, &mut rows)?;
-        self.remove_below(&address, levels, &rows)?;
+        self.remove_below(&address, levels)?;
         rows.into_iter()
             .try_for_each(|(address, data)| self.put(&address, data))
     }
@@ -212,22 +212,10 @@ impl<'a, 'd> Editor<'a, 'd> {
         }
     }
 
-    /// Spares the rows that are about to be `overwritten`.
-    fn remove_below(
-        &mut self,
-        address: &Address,
-        levels: usize,
-        overwritten: &[(Address, Bytes)],
-    ) -> Result<()> {
+    fn remove_below(&mut self, address: &Address, levels: usize) -> Result<()> {
         let rows = self.document.rows_below(address, levels)?;
-        let mut is_spared = vec![false; rows.len()];
-        for (address, _) in overwritten {
-            if let Ok(at) = rows.binary_search_by_key(&address, |row| &row.0) {
-                is_spared[at] = true;
-            }
-        }
-        let mut removed = rows.iter().zip(is_spared).filter(|it| !it.1);
-        removed.try_for_each(|((address, _), _)| self.remove_row(address))
+        rows.iter()
+            .try_for_each(|(address, _)| self.remove_row(address))
     }
 
     fn remove_row(&mut self, address: &Address) -> Result<()> {
