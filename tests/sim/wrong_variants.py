@@ -119,6 +119,7 @@ VARIANTS = {
     "a-run-refers-to-the-one-before": Variant(KEY_TESTS, [("src/storage/tables/pack.rs", "self.known = 0;", "if !WRONG { @ }")]),
     "a-purge-trusts-its-page-after-a-write": Variant(PURGE_TESTS, [(SWEEP, "is_current && is_unwritten", "is_current && (is_unwritten || WRONG)")]),
     "a-purge-trusts-its-page-after-another-flush": Variant(PURGE_TESTS, [(SWEEP, "state.hidden_until == Some(awaited_commit)", "@ || WRONG")]),
+    "a-purge-takes-a-part-of-a-key-for-all": Variant(PURGE_TESTS, [(SWEEP, "let is_whole = ends_here", "let is_whole = (ends_here || WRONG)")]),
     "a-purge-forgets-the-head-of-a-long-key": Variant(PURGE_TESTS, [(SWEEP, "let resumed = RowKey::head_of(from)", "@.filter(|_| !WRONG)")]),
     "a-plain-value-is-taken-for-a-packed-key": Variant(KEY_TESTS, [(WRITE_BACK, "if !may_be_packed(space, row, &value)", "@ || WRONG")]),
     "an-undone-element-stays-changed": Variant(DRAFT_TESTS, [(EDITS, "slot.is_changed = undo.is_changed", "@ || WRONG")]),
