@@ -174,7 +174,11 @@ def slow(run):
 
 
 def slow_scripts(run):
-    """No other command runs meanwhile."""
+    """One script is enough once earlier commands have left the minute over which percentiles are taken."""
+    deadline = time.monotonic() + PATIENCE
+    recent = 'sum(increase(redynamo_command_duration_seconds_count{class=~"read|write"}[1m])) > 100'
+    while run.prometheus.now(recent) and time.monotonic() < deadline:
+        time.sleep(0.5)
     run.begin("RedynamoSlow")
     wire, turns, took = run.two.wire(), 1e8, 0
     while took < 3.5:
