@@ -1,5 +1,6 @@
 //! Values whose transfer outlasts many peer timeouts. These tests use tiny chunks, each of which takes a round trip.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +94,37 @@ fn a_large_write_lasting_ten_peer_timeouts_succeeds_without_blocking_small_write
             world.end();
         });
     }
+}
+
+/// A participant gets an intent for each set of owners, and fetches them in turn.
+#[test]
+fn a_large_intent_stays_on_offer_while_the_one_before_it_is_fetched() {
+    simulate(async {
+        let (world, ..) = slow_cluster_of(config(6, 3, 64), 0).await;
+        let view = world.node(0).unwrap().0.executor.view().load_full();
+        let owners_of = |key: &String| {
+            let partition = world.config.partitions.of_key(key.as_bytes());
+            let mut owners = view.ring.owners(partition).to_vec();
+            owners.sort_unstable();
+            owners
+        };
+        let by_owners = |at| {
+            let keys = coordinated_by(&world, at).take(100);
+            BTreeMap::from_iter(keys.map(|key| (owners_of(&key), key)))
+        };
+        let keys = (1..6).map(by_owners).find(|it| it.len() > 1).unwrap();
+        let keys = Vec::from_iter(keys.into_values().take(2));
+        let own = coordinated_by(&world, 0).next().unwrap();
+        let mut args = vec!["MSET".into(), own.into(), "small".into()];
+        args.extend(keys.iter().flat_map(|it| [it.clone().into(), value()]));
+        let reply = run(world.clone(), args.into_iter().collect()).await;
+        assert_eq!(reply, Reply::ok());
+        for key in keys {
+            let length = send(&world, 2, &format!("STRLEN {key}")).await;
+            assert_eq!(length, Reply::Int(LEN as i64));
+        }
+        world.end();
+    });
 }
 
 #[test]

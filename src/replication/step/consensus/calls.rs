@@ -180,14 +180,12 @@ pub(crate) fn offer_large_intent_data(
     peer: NodeId,
     intents: &mut [Intent],
 ) -> Result<(), Fault> {
-    let lend = |it: &mut Intent| {
-        consensus.transfers.offer_large_values_for_fetch(
-            peer,
-            Some(it.id.region),
-            it.pieces.iter_mut(),
-        )
-    };
-    intents.iter_mut().try_for_each(lend)
+    // The peer fetches the intents in turn, and a loan outlasts its idle time only while its region makes progress.
+    let shared_region = intents.first().map(|it| it.id.region);
+    let pieces = intents.iter_mut().flat_map(|it| &mut it.pieces);
+    consensus
+        .transfers
+        .offer_large_values_for_fetch(peer, shared_region, pieces)
 }
 
 /// Fetches from `peer` the large values and encoded deltas that `intents` hold only by reference. Returns whether all were
