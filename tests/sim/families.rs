@@ -31,7 +31,7 @@ fn families_seen(plant: Plant, seed: u64) -> BTreeMap<char, String> {
 /// Asserts that some seed exposes the bug for each key family in `families`. With `REDYNAMO_COUNT=n`, only counts how many of n
 /// seeds do.
 fn must_see(plant: Plant, families: &str) {
-    let seeds = candidates(plant, suits);
+    let seeds = candidates(plant, families.len(), suits);
     let began = cpu_time();
     if let Some(count) = number("REDYNAMO_COUNT") {
         let mut hits = BTreeMap::<char, usize>::new();
