@@ -31,7 +31,10 @@ fn families_seen(plant: Plant, seed: u64) -> BTreeMap<char, String> {
 /// Asserts that some seed exposes the bug for each key family in `families`. With `REDYNAMO_COUNT=n`, only counts how many of n
 /// seeds do.
 fn must_see(plant: Plant, families: &str) {
-    let seeds = candidates(plant, families.len(), suits);
+    // Clients miss a write only if it comes just before a failover, so that bug needs long and busy runs.
+    let is_long = |it: &SimConfig| it.chaos.as_secs() >= 10 && it.think.as_millis() < 40;
+    let is_rare = plant == Plant::AcknowledgedUnapplied;
+    let seeds = candidates(plant, move |it| suits(it) && (!is_rare || is_long(it)));
     let began = cpu_time();
     if let Some(count) = number("REDYNAMO_COUNT") {
         let mut hits = BTreeMap::<char, usize>::new();

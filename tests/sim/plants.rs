@@ -143,7 +143,7 @@ fn check_each<Bug: Copy + std::fmt::Debug + Sync>(
 /// Searches for a bug, first among the seeds that suit it.
 fn search_suited(plant: Plant) -> Result<String, String> {
     let suits = |config: &SimConfig| search::suits(plant, config);
-    search::find(plant, search::candidates(plant, 1, suits))
+    search::find(plant, search::candidates(plant, suits))
 }
 
 #[test]

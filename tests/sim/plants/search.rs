@@ -29,15 +29,10 @@ pub fn ordinary(plant: Plant) -> impl Iterator<Item = u64> {
     (0..1_000).filter(move |seed| plant.shows_in(&SimConfig::draw(&mut Rng::new(*seed))))
 }
 
-/// Returns the seeds to try: first those that match `suits`, then ordinary ones in case that heuristic is outdated. The bug must
-/// show in each of so many `ways`, among which its hits are divided.
-pub fn candidates(
-    plant: Plant,
-    ways: usize,
-    suits: impl Fn(&SimConfig) -> bool,
-) -> impl Iterator<Item = u64> {
+/// Returns the seeds to try: first those that match `suits`, then ordinary ones in case that heuristic is outdated.
+pub fn candidates(plant: Plant, suits: impl Fn(&SimConfig) -> bool) -> impl Iterator<Item = u64> {
     let suited = seeds(move |config| plant.shows_in(config) && suits(config));
-    suited.take(SUITED * ways).chain(ordinary(plant))
+    suited.take(SUITED).chain(ordinary(plant))
 }
 
 /// Whether runs of `config` are cheap, and show the bug often.
