@@ -6,10 +6,12 @@ use std::time::Duration;
 use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::Quorum;
+use redynamo::commands::resolve;
 use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::peer::{CommandRequest, Request, Response};
-use redynamo::resp::Reply;
+use redynamo::replication::Task;
+use redynamo::resp::{Arguments, Reply};
 use simulator::world::Crash;
 use tokio::time::sleep;
 
@@ -86,6 +88,39 @@ fn a_forwarded_commands_reply_has_an_outcome_code() {
             matches!(typed, Response::Finished { outcome, .. } if outcome == no_group),
             "{typed:?}"
         );
+        world.end();
+    });
+}
+
+/// Restarted owners no longer know which writes they have stored, and no wait changes that.
+#[test]
+fn a_write_that_no_majority_can_recall_ends_as_unknown_while_large_work_goes_on() {
+    simulate(async {
+        let world = started(config(3, 3, 8), 1).await;
+        let key = coordinated_by(&world, 1).next().unwrap();
+        assert_eq!(send(&world, 0, &format!("INCR {key}")).await, Reply::Int(1));
+        let executor = world.node(0).unwrap().0.executor.clone();
+        let elsewhere = executor.region_of(Db(1), b"large");
+        let args: Arguments = ["INCR".into(), key.into()].into_iter().collect();
+        let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
+        world.set_paused(1, true);
+        let faults = async {
+            sleep(Duration::from_millis(100)).await;
+            for at in [1, 2] {
+                world.crash(at, Crash::Kill);
+                world.start(at);
+            }
+            for _ in 0..600 {
+                executor.progress_tracker().record_local_progress(elsewhere);
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            finished = executor.run(task) => finished.outcome,
+            () = faults => panic!("the write has no reply after a minute"),
+        };
+        assert!(matches!(outcome, CommandOutcome::Unknown(_)), "{outcome:?}");
         world.end();
     });
 }

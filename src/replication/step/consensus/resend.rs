@@ -248,7 +248,7 @@ pub(crate) async fn recover_forwarded_write_outcome(
                 view_when_sent,
                 (region, quorum),
                 attempt,
-                sent_at,
+                (sent_at, deadline),
             )
             .await
         {
@@ -275,7 +275,7 @@ async fn ask_owners_for_outcome(
     view_when_sent: &ClusterView,
     (region, quorum): (Region, Quorum),
     attempt: Attempt,
-    sent_at: Instant,
+    (sent_at, give_up_at): (Instant, Instant),
 ) -> Option<RecoveredOutcome> {
     let (view, deadline) = (
         consensus.core.view.load_full(),
@@ -302,7 +302,10 @@ async fn ask_owners_for_outcome(
             without_intent.contains(&node)
         })
     {
-        let (node, response) = answers.next().await?;
+        let Some((node, response)) = answers.next().await else {
+            // All that can answer have, so no large work is in the way. Restarted owners will never know more.
+            return (Instant::now() >= give_up_at).then_some(None);
+        };
         let StepResponse::Recalled {
             committed,
             open,
