@@ -29,8 +29,8 @@ pub(super) use self::several::RegionDraft;
 use self::storing::encode_cell_for_storage;
 use self::summaries::{EditLists, EncodedElements};
 use super::batch_feed::EncodedChange;
+use super::cache::cached_key::HeadRowToCache;
 use super::cache::ranks::RankUpdates;
-use super::cache::row_cache::HeadRowToCache;
 use super::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
 use super::checkpoint::{self, CheckpointState};
 use super::data_size::DataSize;
@@ -546,14 +546,19 @@ impl RowWriter<'_> {
             if state.update_key_counts_and_expiry(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
+            let mut next_list = || lists.next_if(|(key, _)| *key == at).map(|(_, list)| list);
+            let first = next_list();
             let new = HeadRowToCache {
-                hash,
                 cell: head.after,
                 stored: stored.as_deref().unwrap_or_default(),
                 starts_empty: head.starts_empty,
+                edits: first.as_ref(),
             };
-            self.row_cache.put_head(new, ticket);
-            while let Some((_, list)) = lists.next_if(|(key, _)| *key == at) {
+            self.row_cache.put_head(hash, new, ticket);
+            if let Some(list) = first {
+                self.keep_until_committed(state, &head.head, list, ticket);
+            }
+            while let Some(list) = next_list() {
                 self.cache_edits(state, (&head.head, hash), list, ticket);
             }
         }

@@ -3,6 +3,42 @@
 use super::collections::{add, members, remove, sweep};
 use super::*;
 use redynamo_base::rng::Rng;
+use redynamo_storage::{DiskOptions, DiskStore};
+
+fn on_disk(dir: &tempfile::TempDir) -> Replica {
+    let store = DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
+    Replica::open(Arc::new(store), options(1)).unwrap()
+}
+
+fn evict_all(replica: &Replica) {
+    replica.row_cache().resize(0);
+    replica.row_cache().resize(1 << 16);
+}
+
+#[test]
+fn a_small_collection_is_cached_as_one_packed_row_until_it_grows() {
+    let (_, replica) = new(1);
+    let grow = |n| {
+        add(&replica, "k", &format!("m{n}")).unwrap();
+        replica.row_cache().memory_bytes()
+    };
+    let bytes = Vec::from_iter((0..9).map(grow));
+    assert!(bytes[7] < 300 && bytes[8] > 3 * bytes[7], "{bytes:?}");
+    assert_eq!(members(&replica, "k").len(), 9);
+}
+
+#[test]
+fn an_evicted_small_collection_returns_with_one_read_of_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let replica = on_disk(&dir);
+    (0..5).for_each(|n| drop(add(&replica, "k", &format!("m{n}")).unwrap()));
+    let cache = replica.row_cache();
+    let (bytes, misses) = (cache.memory_bytes(), cache.misses());
+    evict_all(&replica);
+    assert_eq!(members(&replica, "k").len(), 5);
+    assert!(!remove(&replica, "k", "absent").unwrap().0);
+    assert_eq!((cache.memory_bytes(), cache.misses()), (bytes, misses + 1));
+}
 
 #[test]
 fn cached_collection_needs_no_store_reads_after_many_adds_and_removes() {
@@ -50,10 +86,13 @@ fn reading_a_recreated_key_does_not_scan_its_deleted_rows() {
 
 #[test]
 fn uncommitted_elements_stay_readable_after_cache_eviction() {
-    for seed in 0..30 {
-        let (mut rng, (_, replica), mut model) = (Rng::new(seed), new(1), BTreeSet::new());
+    for seed in 0..40 {
+        // Only the store on disk returns whole keys. With few names a key is packed, or outgrows that now and then.
+        let (dir, names) = (tempfile::tempdir().unwrap(), [40, 12][seed as usize % 2]);
+        let replica = if seed < 30 { new(1).1 } else { on_disk(&dir) };
+        let (mut rng, mut model) = (Rng::new(seed), BTreeSet::new());
         for _ in 0..400 {
-            let (name, choice) = (format!("m{}", rng.below(40)), rng.below(100));
+            let (name, choice) = (format!("m{}", rng.below(names)), rng.below(100));
             let change = |draft: &mut Draft| {
                 let (kind, ttl) = (Kind::Set, Ttl::Set(Deadline::Never));
                 let (done, expected) = match choice {
@@ -81,8 +120,26 @@ fn uncommitted_elements_stay_readable_after_cache_eviction() {
                 1..=2 => drop(replica.committer.commit_pending()),
                 3..=5 => replica.row_cache().resize(rng.below(6_000)),
                 6..=9 => assert!(members(&replica, "k").iter().eq(&model), "seed {seed}"),
+                10 => evict_all(&replica),
                 _ => {}
             }
         }
     }
+}
+
+#[test]
+fn a_whole_key_is_not_read_from_the_store_while_edits_without_its_head_are_queued() {
+    let dir = tempfile::tempdir().unwrap();
+    let replica = on_disk(&dir);
+    ["a", "b"].map(|member| add(&replica, "k", member).unwrap());
+    let removal = (
+        RowKey::element(&row("k"), Kind::Set.tag(), b"a"),
+        Arc::default(),
+    );
+    (replica.row_writer())
+        .store_elements(&mut replica.regions.lock(REGION), [removal])
+        .unwrap();
+    assert_eq!(members(&replica, "k"), ["b"]);
+    evict_all(&replica);
+    assert_eq!(members(&replica, "k"), ["b"]);
 }

@@ -94,9 +94,8 @@ impl Store for ClosableStore {
         self.with_store(|store| store.visit_heads(from, to, visit))
     }
 
-    fn is_packed(&self, head: &[u8]) -> bool {
-        self.with_store(|store| Ok(store.is_packed(head)))
-            .unwrap_or(false)
+    fn get_key(&self, head: &[u8]) -> StoreResult<Option<crate::StoredKey>> {
+        self.with_store(|store| store.get_key(head))
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {

@@ -37,7 +37,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use self::background::{lower_thread_priority, staggered};
-use self::layers::{FrozenLayers, Layers, MergeIterator, UnflushedEntries};
+use self::layers::{FrozenLayers, Layers, MergeIterator, UnflushedEntries, UnflushedKey};
 use self::sorting::UnsortedFrames;
 use super::blobs::BlobFiles;
 use super::capacity::DiskCapacity;
@@ -53,7 +53,7 @@ use super::tables::{FlushStep, Tables, damaged_store};
 use super::wal::{self, RecoveredWal, SealedSegment, Wal, Writer};
 use super::{
     Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, RangeResult, RowIterator, Space,
-    StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor, aside, check_key,
+    StagedBatch, Store, StoreError, StoreUsage, StoredKey, StoredPage, Visitor, aside, check_key,
 };
 use redynamo_base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
@@ -168,12 +168,12 @@ impl DiskStore {
     }
 
     /// Validates a batch, and returns it as the directory's format logs it.
-    fn prepare(&self, batch: Batch) -> Result<Batch, StoreError> {
-        batch.iter().try_for_each(Change::validate)?;
-        Ok(match self.dir.format() {
-            FORMAT_VERSION => batch,
-            _ => one_change_per_row(batch),
-        })
+    fn prepare(&self, mut batch: Batch) -> Result<Batch, StoreError> {
+        match self.dir.format() {
+            FORMAT_VERSION => batch.iter_mut().for_each(Change::drop_implied_removals),
+            _ => batch = one_change_per_row(batch),
+        }
+        batch.iter().try_for_each(Change::validate).map(|()| batch)
     }
 
     fn make_durable(&self, durability: Durability) -> Result<(), StoreError> {
@@ -256,15 +256,12 @@ impl Store for DiskStore {
         Ok(())
     }
 
-    fn is_packed(&self, head: &[u8]) -> bool {
-        let is_whole = |it: &Memtable| it.elements(head).is_some_and(|it| it.is_whole());
-        let is_in_memory = self.shared.current_memtables().newest_first().any(is_whole);
-        // The read that follows reports an error.
-        is_in_memory
-            || self
-                .waits
-                .look_up(head, || self.shared.tables.is_in_one_row(head))
-                .unwrap_or(false)
+    fn get_key(&self, head: &[u8]) -> Result<Option<StoredKey>, StoreError> {
+        if check_key(head).is_err() {
+            return Ok(None);
+        }
+        let unflushed = UnflushedKey::new(self.shared.current_memtables().newest_first(), head);
+        unflushed.over(|| (self.waits).look_up(head, || self.shared.tables.get_head(head)))
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {

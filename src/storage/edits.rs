@@ -1,8 +1,9 @@
 //! Edit lists: the changes to the elements of one key, as one record of the log.
 //!
 //! ```text
-//! list   flags 1 · edit…
-//! edit   name length · value length + 1, or 0 for a removal · name · value        (lengths are varints)
+//! list        0 · edit…  |  whole list  |  3 · length · removal… · whole list
+//! whole list  1 · edit…  |  2 · run
+//! edit        name length · value length + 1, or 0 for a removal · name · value        (lengths are varints)
 //! ```
 //!
 //! Here a key's **elements** are all its rows but the head, and a row's name is what follows the key: its tag and element. Edits
@@ -10,26 +11,38 @@
 //!
 //! A list means the same as a [`Change`] for each edit. It also tells the store two things, which spare it from reading:
 //!
-//! - A **whole** list leaves the key with no elements but those that it writes. Its removals come before its writes of the same
-//!   name. The store forgets the earlier elements, and may pack the new ones.
+//! - A **whole** list leaves the key with no elements but those that it writes. The store forgets the earlier ones, so it does not
+//!   log the removals. A short one is a [packed run](crate::pack), which the cache and the tables take as it is.
 //! - A batch that changes the head of a key with elements has a list for that key, which may be empty. A head that comes without
 //!   one replaces a packed key.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
+use super::pack::{MAX_HEAD_BYTES, PackedRun, Packer};
 use super::{Batch, Change, Space};
 use redynamo_base::codec::{put_varint, split_varint};
 use redynamo_base::scratch::carve;
 use redynamo_model::RowKey;
 
+const PARTIAL: u8 = 0;
 const WHOLE: u8 = 1;
-const FEW_REMOVALS: usize = if cfg!(test) { 1 } else { 128 };
+const PACKED: u8 = 2;
+const AFTER_REMOVALS: u8 = 3;
+
+/// The most writes in a packed list. The memtable may have to unpack a list, and its size is counted as it is logged.
+const MAX_PACKED_EDITS: usize = if cfg!(test) { 12 } else { 128 };
 
 /// An encoded list of edits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EditList(Bytes);
+
+/// The edits of a list, in a buffer that has all their bytes.
+#[derive(Debug)]
+pub struct UnpackedEdits<'a>(Cow<'a, Bytes>);
 
 /// The change of one element.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,40 +56,134 @@ pub struct Edit<'a> {
 
 /// Encodes the edits of one key.
 #[derive(Debug, Default)]
-pub struct EditListWriter(Vec<u8>);
+pub struct EditListWriter {
+    edits: Vec<u8>,
+    /// The removals of a whole list.
+    removals: Vec<u8>,
+    count: usize,
+    is_whole: bool,
+}
 
 impl EditListWriter {
+    /// Makes the list a whole one. Its removals then take effect before its writes, and `size_bytes` leaves them out.
+    pub fn begin_whole(&mut self) {
+        self.is_whole = true;
+    }
+
+    pub fn is_whole(&self) -> bool {
+        self.is_whole
+    }
+
     #[inline]
     pub fn push(&mut self, name: &[u8], value: Option<&[u8]>) {
-        put_varint(&mut self.0, name.len() as u64);
-        put_varint(&mut self.0, value.map_or(0, |it| it.len() as u64 + 1));
-        self.0.extend_from_slice(name);
-        self.0.extend_from_slice(value.unwrap_or_default());
+        if value.is_none() && self.is_whole {
+            return put_edit(&mut self.removals, name, None);
+        }
+        put_edit(&mut self.edits, name, value);
+        self.count += 1;
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.0.len()
+        self.edits.len()
     }
 
-    /// Returns the list of the edits so far, and starts another.
-    pub fn take(&mut self, is_whole: bool) -> EditList {
-        let list = carve(1 + self.0.len(), |out| {
-            out.push(if is_whole { WHOLE } else { 0 });
-            out.extend_from_slice(&self.0);
+    /// Returns the list of the edits so far, and starts a partial one.
+    pub fn take(&mut self) -> EditList {
+        let (edits, removals) = (&self.edits, &self.removals);
+        if edits.is_empty() && !self.is_whole {
+            return EditList::EMPTY;
+        }
+        let is_short = self.count <= MAX_PACKED_EDITS && edits.len() <= MAX_HEAD_BYTES;
+        let list = carve(16 + removals.len() + edits.len(), |out| {
+            if !removals.is_empty() {
+                out.push(AFTER_REMOVALS);
+                put_varint(out, removals.len() as u64);
+                out.extend_from_slice(removals);
+            }
+            if self.is_whole && is_short {
+                out.push(PACKED);
+                let mut packer = Packer::appending_to(std::mem::take(out));
+                for edit in last_edits_in_order(edits) {
+                    packer.push(edit.name, edit.value.unwrap_or_default());
+                }
+                *out = packer.take();
+            } else {
+                out.push(if self.is_whole { WHOLE } else { PARTIAL });
+                out.extend_from_slice(edits);
+            }
         });
-        self.0.clear();
+        self.clear();
         EditList(list)
     }
+
+    /// Forgets the edits so far.
+    pub fn clear(&mut self) {
+        self.edits.clear();
+        self.removals.clear();
+        (self.count, self.is_whole) = (0, false);
+    }
+}
+
+#[inline]
+fn put_edit(out: &mut Vec<u8>, name: &[u8], value: Option<&[u8]>) {
+    match (name.len(), value.map_or(0, |it| it.len() + 1)) {
+        (name_len @ ..0x80, value_len @ ..0x80) => out.extend([name_len as u8, value_len as u8]),
+        (name_len, value_len) => {
+            put_varint(out, name_len as u64);
+            put_varint(out, value_len as u64);
+        }
+    }
+    out.extend_from_slice(name);
+    value.inspect(|value| out.extend_from_slice(value));
+}
+
+#[inline]
+fn read_edits(mut rest: &[u8]) -> impl Iterator<Item = Edit<'_>> {
+    std::iter::from_fn(move || {
+        let (name_len, after) = split_varint(rest)?;
+        let (value_len, after) = split_varint(after)?;
+        let len = name_len.checked_add(value_len.saturating_sub(1))?;
+        let both;
+        (both, rest) = after.split_at_checked(usize::try_from(len).ok()?)?;
+        let (name, value) = both.split_at(name_len as usize);
+        let value = (value_len > 0).then_some(value);
+        Some(Edit { name, value, both })
+    })
+}
+
+/// Returns the last edit of each name, in the order of the names.
+fn last_edits_in_order(encoded: &[u8]) -> impl Iterator<Item = Edit<'_>> {
+    let edits = SmallVec::<_, 32>::from_iter(read_edits(encoded));
+    // The first bytes mostly decide, and numbers are sorted much faster than edits.
+    let first_bytes = |name: &[u8]| {
+        let padded = || std::array::from_fn(|at| name.get(at).copied().unwrap_or(0));
+        u64::from_be_bytes(name.first_chunk().copied().unwrap_or_else(padded))
+    };
+    let keys = edits.iter().map(|edit| first_bytes(edit.name));
+    let mut order = SmallVec::<_, 32>::from_iter(keys.zip(0..));
+    let name_at = |at: usize| edits[at].name;
+    order.sort_unstable_by(|a, b| {
+        let in_full = || name_at(a.1).cmp(name_at(b.1)).then(b.1.cmp(&a.1));
+        a.0.cmp(&b.0).then_with(in_full)
+    });
+    order.dedup_by(|a, b| a.0 == b.0 && name_at(a.1) == name_at(b.1));
+    order.into_iter().map(move |(_, at)| edits[at])
 }
 
 impl EditList {
     /// Says that a key's elements stay as they are.
-    pub const EMPTY: EditList = EditList(Bytes::from_static(&[0]));
+    pub const EMPTY: EditList = EditList(Bytes::from_static(&[PARTIAL]));
 
     pub fn of_one(name: &[u8], value: Option<&[u8]>) -> EditList {
-        let mut writer = EditListWriter::default();
-        writer.push(name, value);
-        writer.take(false)
+        EditList(carve(name.len() + value.map_or(0, <[u8]>::len), |out| {
+            out.push(PARTIAL);
+            put_edit(out, name, value);
+        }))
+    }
+
+    /// Returns the whole list that writes these elements.
+    pub fn of_run(run: PackedRun) -> EditList {
+        EditList([&[PACKED], run.bytes()].concat().into())
     }
 
     /// Wraps bytes that [`EditList::bytes`] returned.
@@ -88,52 +195,84 @@ impl EditList {
         &self.0
     }
 
+    /// Returns the encoded removals of a whole list, and the list without them.
+    #[inline]
+    fn split_removals(&self) -> (&[u8], &[u8]) {
+        let split = || {
+            let (len, rest) = split_varint(self.0.strip_prefix(&[AFTER_REMOVALS])?)?;
+            rest.split_at_checked(usize::try_from(len).ok()?)
+        };
+        split().unwrap_or((&[], &self.0))
+    }
+
     pub fn is_whole(&self) -> bool {
-        self.0.first() == Some(&WHOLE)
+        self.0.first().is_some_and(|form| *form != PARTIAL)
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.len() <= 1
     }
 
-    /// Iterates over the edits in the order in which they were made.
+    /// Returns all elements that the key has afterwards, if this is a short whole list.
+    #[inline]
+    pub fn packed(&self) -> Option<PackedRun<'_>> {
+        let (_, list) = self.split_removals();
+        list.strip_prefix(&[PACKED]).map(PackedRun::new)
+    }
+
+    /// Returns all edits, including the removals of a whole list.
+    #[inline]
+    pub fn unpacked(&self) -> UnpackedEdits<'_> {
+        let (removals, list) = self.split_removals();
+        if removals.is_empty() && self.packed().is_none() {
+            return UnpackedEdits(Cow::Borrowed(&self.0));
+        }
+        let mut all = [&[PARTIAL], removals].concat();
+        match self.packed() {
+            Some(run) => run.for_each(|name, value| put_edit(&mut all, name, Some(value))),
+            None => all.extend_from_slice(list.get(1..).unwrap_or_default()),
+        }
+        UnpackedEdits(Cow::Owned(all.into()))
+    }
+
+    /// Returns the list for those who know what it means that it is whole.
+    pub fn without_implied_removals(&self) -> EditList {
+        EditList(self.0.slice_ref(self.split_removals().1))
+    }
+
+    /// Appends the run that this list makes of `former`.
+    pub fn put_edited_run(&self, former: PackedRun, out: &mut Vec<u8>) {
+        if let Some(run) = self.packed() {
+            return out.extend_from_slice(run.bytes());
+        }
+        let former = (!self.is_whole()).then_some(former);
+        let edits = last_edits_in_order(self.split_removals().1.get(1..).unwrap_or_default());
+        (former.unwrap_or_default()).put_edited(edits.map(|it| (it.name, it.value)), out);
+    }
+
+    /// Returns the value that the list gives an element, or `Some(None)` if it removes it.
+    pub fn find(&self, name: &[u8]) -> Option<Option<Bytes>> {
+        let (removals, list) = self.split_removals();
+        let last_of = |edits| read_edits(edits).filter(|edit| edit.name == name).last();
+        let written = match self.packed() {
+            Some(run) => run.with_value(name, |it| it.map(Bytes::copy_from_slice).map(Some)),
+            None => last_of(list.get(1..).unwrap_or_default())
+                .map(|edit| edit.value.map(|it| self.0.slice_ref(it))),
+        };
+        written.or_else(|| last_of(removals).map(|_| None))
+    }
+}
+
+impl UnpackedEdits<'_> {
+    /// Iterates over the edits in the order in which they take effect.
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = Edit<'_>> {
-        let mut rest = self.0.get(1..).unwrap_or_default();
-        std::iter::from_fn(move || {
-            let (name_len, after) = split_varint(rest)?;
-            let (value_len, after) = split_varint(after)?;
-            let len = name_len.checked_add(value_len.saturating_sub(1))?;
-            let both;
-            (both, rest) = after.split_at_checked(usize::try_from(len).ok()?)?;
-            let (name, value) = both.split_at(name_len as usize);
-            let value = (value_len > 0).then_some(value);
-            Some(Edit { name, value, both })
-        })
+        read_edits(self.0.get(1..).unwrap_or_default())
     }
 
-    /// Drops the removals with which a whole list begins, if they are many. Those who know it to be whole need not search them.
-    pub(crate) fn without_leading_removals(self) -> EditList {
-        let is_removal = |edit: &Edit| edit.value.is_none();
-        if !self.is_whole()
-            || self
-                .iter()
-                .take_while(is_removal)
-                .nth(FEW_REMOVALS)
-                .is_none()
-        {
-            return self;
-        }
-        let mut writer = EditListWriter::default();
-        self.iter()
-            .skip_while(is_removal)
-            .for_each(|edit| writer.push(edit.name, edit.value));
-        writer.take(true)
-    }
-
-    /// Returns the last edit of `name`.
-    pub fn find(&self, name: &[u8]) -> Option<Edit<'_>> {
-        self.iter().filter(|edit| edit.name == name).last()
+    /// Returns a name or value of these edits without copying it.
+    pub fn share(&self, part: &[u8]) -> Bytes {
+        self.0.slice_ref(part)
     }
 }
 
@@ -179,7 +318,17 @@ impl Change {
     /// Returns how many entries the change adds to the memtable's trees at most. A whole list is sorted only when it is read.
     pub fn sorted_row_count(&self) -> usize {
         let list = self.edit_list().filter(|list| !list.is_whole());
-        list.map_or(1, |list| list.iter().count())
+        list.map_or(1, |list| list.unpacked().iter().count())
+    }
+
+    /// Drops what the log of the newest format need not hold.
+    pub(crate) fn drop_implied_removals(&mut self) {
+        if let Some(list) = &mut self.value
+            && self.is_edit_list
+            && list.first() == Some(&AFTER_REMOVALS)
+        {
+            *list = EditList(std::mem::take(list)).without_implied_removals().0;
+        }
     }
 
     pub fn edit_list(&self) -> Option<EditList> {
@@ -196,8 +345,9 @@ pub fn one_change_per_row(batch: Batch) -> Batch {
             rows.push(change);
             continue;
         };
-        rows.extend(list.iter().map(|edit| Change {
-            value: edit.value.map(|value| list.0.slice_ref(value)),
+        let edits = list.unpacked();
+        rows.extend(edits.iter().map(|edit| Change {
+            value: edit.value.map(|value| edits.share(value)),
             ..Change::remove(Space::Data, row_of(key, edit.name))
         }));
     }
@@ -206,26 +356,76 @@ pub fn one_change_per_row(batch: Batch) -> Batch {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
 
+    type Edits = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
+    /// Some names come twice, and some differ only after their eighth byte.
+    fn any_edits() -> impl Strategy<Value = Edits> {
+        let name = (
+            prop_oneof![Just(0), Just(8)],
+            prop::collection::vec(0..3u8, 0..3),
+        );
+        let name = name.prop_map(|(same, rest)| [vec![1; same], rest].concat());
+        prop::collection::vec((name, any::<Option<Vec<u8>>>()), 0..30)
+    }
+
+    fn list_of(edits: &Edits, is_whole: bool) -> EditList {
+        let mut writer = EditListWriter::default();
+        if is_whole {
+            writer.begin_whole();
+        }
+        (edits.iter()).for_each(|(name, value)| writer.push(name, value.as_deref()));
+        let list = writer.take();
+        assert_eq!(writer.take(), EditList::EMPTY);
+        list
+    }
+
+    fn read(list: &EditList) -> Edits {
+        let owned = |edit: Edit| (edit.name.to_vec(), edit.value.map(<[u8]>::to_vec));
+        list.unpacked().iter().map(owned).collect()
+    }
+
     proptest! {
         #[test]
-        fn a_list_returns_its_edits_in_order(edits: Vec<(Vec<u8>, Option<Vec<u8>>)>, is_whole: bool) {
-            let mut writer = EditListWriter::default();
-            edits.iter().for_each(|(name, value)| writer.push(name, value.as_deref()));
-            let list = writer.take(is_whole);
-            let read = list.iter().map(|edit| (edit.name.to_vec(), edit.value.map(<[u8]>::to_vec)));
-            prop_assert_eq!(read.collect::<Vec<_>>(), edits);
-            prop_assert_eq!(list.is_whole(), is_whole);
-            prop_assert!(writer.take(false).is_empty());
+        fn a_partial_list_returns_its_edits_in_order(edits in any_edits()) {
+            let list = list_of(&edits, false);
+            prop_assert_eq!((read(&list), list.is_whole()), (edits, false));
         }
 
         #[test]
-        fn reading_random_bytes_as_a_list_does_not_panic(raw: Vec<u8>) {
+        fn every_form_of_a_list_has_the_last_edit_of_each_name(former in any_edits(), mut edits in any_edits(), is_whole: bool) {
+            let list = list_of(&edits, is_whole);
+            edits.sort_by_key(|(_, value)| is_whole && value.is_some());
+            let mut last = BTreeMap::from_iter(edits);
+            prop_assert_eq!(&BTreeMap::from_iter(read(&list)), &last);
+            for (name, value) in &last {
+                prop_assert_eq!(list.find(name), Some(value.clone().map(Bytes::from)));
+            }
+            prop_assert_eq!((list.find(&[9]), list.is_whole()), (None, is_whole));
+
+            let (mut before, mut after) = (Vec::new(), Vec::new());
+            list_of(&former, false).put_edited_run(PackedRun::default(), &mut before);
+            list.put_edited_run(PackedRun::new(&before), &mut after);
+            let mut elements = BTreeMap::from_iter(former.into_iter().filter(|_| !is_whole));
+            elements.extend(last.clone());
+            elements.retain(|_, value| value.is_some());
+            prop_assert_eq!(read(&EditList::of_run(PackedRun::new(&after))), Vec::from_iter(elements));
+
+            last.retain(|_, value| !is_whole || value.is_some());
+            prop_assert_eq!(BTreeMap::from_iter(read(&list.without_implied_removals())), last);
+        }
+
+        #[test]
+        fn reading_random_bytes_as_a_list_does_not_panic(raw in prop::collection::vec(prop_oneof![0..6u8, any::<u8>()], 0..60)) {
             let list = EditList(raw.into());
-            prop_assert!(list.iter().all(|edit| edit.both.len() < list.0.len()));
+            read(&list.without_implied_removals());
+            list.find(&[1]);
+            list.put_edited_run(PackedRun::default(), &mut Vec::new());
         }
     }
 }

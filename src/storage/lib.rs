@@ -14,7 +14,7 @@
 //! | corruption | detected by checksum on read; in the WAL, on open | the same |
 //!
 //! Readers see rows. The store knows which rows of [`Space::Data`] belong to one key: it logs their changes as one list ([`edits`]),
-//! and packs a key into one stored row, or into blocks (`tables/key_writer.rs`).
+//! and [packs](pack) a key into one stored row, or into blocks.
 //!
 //! This module does not interpret values (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
 //! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync_loop`]. Only waiting for a commit is async. A
@@ -40,6 +40,7 @@ pub mod map;
 pub mod memory;
 mod memtable;
 mod notes;
+pub mod pack;
 mod segment;
 mod span;
 mod staged;
@@ -77,6 +78,7 @@ pub use tree::HashTree;
 
 use redynamo_base::limits;
 use redynamo_base::limits::MAX_ROW_KEY_BYTES;
+use redynamo_model::name::HASH_BYTES;
 
 /// A key reserved in every keyspace for the store's own metadata.
 pub(crate) const RESERVED_KEY: [u8; 16] = [0xff; 16];
@@ -169,9 +171,9 @@ impl Change {
         if self.space == Space::Data && tables::is_block_row(&self.key) {
             return Err(StoreError::KeyReserved);
         }
-        // Only a long list can hold a long name.
-        if self.is_edit_list && self.size_bytes() > MAX_ROW_KEY_BYTES {
-            let longest = |list: EditList| list.iter().map(|edit| edit.name.len()).max();
+        // Only a long list can hold a long name. A packed one lacks the hash.
+        if self.is_edit_list && self.size_bytes() + HASH_BYTES > MAX_ROW_KEY_BYTES {
+            let longest = |list: EditList| list.unpacked().iter().map(|it| it.name.len()).max();
             let len = self.key.len() - 1 + self.edit_list().and_then(longest).unwrap_or(0);
             if len > MAX_ROW_KEY_BYTES {
                 return Err(StoreError::KeyLength(len));
@@ -269,9 +271,11 @@ pub trait Store: Send + Sync + 'static {
         )
     }
 
-    /// Returns whether the elements of the key with this head row are probably stored together.
-    fn is_packed(&self, _head: &[u8]) -> bool {
-        false
+    /// Reads a head row of [`Space::Data`], with its key's elements if that costs little more.
+    fn get_key(&self, head: &[u8]) -> Result<Option<StoredKey>, StoreError> {
+        let elements = None;
+        let head = self.get(Space::Data, head)?;
+        Ok(head.map(|head| StoredKey { head, elements }))
     }
 
     /// Returns up to `limit` rows of `[from, to)` in key order. An empty `to` means no upper bound.
@@ -400,6 +404,14 @@ pub trait Store: Send + Sync + 'static {
 
     /// Performs periodic maintenance and reports background failures. Call it about once a second, even on an idle node.
     fn run_maintenance(&self) -> Result<(), StoreError>;
+}
+
+/// The value of a head row, and perhaps all other rows of its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredKey {
+    pub head: Bytes,
+    /// The bytes of a [run](pack::PackedRun).
+    pub elements: Option<Bytes>,
 }
 
 /// A read-only snapshot of one keyspace.

@@ -127,7 +127,11 @@ impl Memtable {
 
     /// Returns the edits of the elements of the key whose head row is `head`.
     pub(crate) fn elements(&self, head: &[u8]) -> Option<&Elements> {
-        self.index(Space::Data).get(head)?.elements()
+        self.entry_of_key(head)?.elements()
+    }
+
+    pub(crate) fn entry_of_key(&self, head: &[u8]) -> Option<&Row> {
+        self.index(Space::Data).get(head)
     }
 
     /// Returns a snapshot of the entries in `[from, to)`. An empty `to` means no upper bound.

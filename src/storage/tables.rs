@@ -16,7 +16,6 @@ mod key_writer;
 pub(super) mod manifest;
 mod merging;
 mod moving;
-mod pack;
 mod policies;
 mod reading;
 mod skipping;
@@ -51,6 +50,7 @@ use super::damage::is_data_loss;
 use super::disk_options::DiskOptions;
 use super::edits::split_element_row;
 use super::format::{DataDir, OpenError, parse_file_names};
+use super::pack::StoredHead;
 use super::span::Span;
 use super::wal::FlushPosition;
 use super::{
@@ -92,7 +92,7 @@ pub(super) struct Tables {
     /// For each keyspace: when the last copy into larger blocks began.
     enlarged_at: [Mutex<Option<Instant>>; Space::ALL.len()],
     compress: bool,
-    /// Whether flushes may [pack](pack) keys.
+    /// Whether flushes may [pack](crate::pack) keys.
     packs: AtomicBool,
     steps: CompactionCounters,
     damage: Arc<Damage>,
@@ -134,12 +134,19 @@ impl Tables {
             // Its two lookups must see the same tables.
             return self.snapshot().get(self.trees_by_index(space), space, key);
         }
+        reading::without_elements(&self.damage, space, key, self.get_stored(space, key)?)
+    }
+
+    pub(crate) fn get_head(&self, head: &[u8]) -> Result<Option<StoredHead>, StoreError> {
+        reading::decode_head(&self.damage, self.get_stored(Space::Data, head)?)
+    }
+
+    fn get_stored(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let cuts = self.cuts.read();
         let tree = cuts.tree_of(space, key);
         let stored = self.tree(space, tree).get(key);
         let stored = stored.map_err(|error| read_error(&self.damage, &error))?;
-        let stored = stored.map(|value| detach_from_block(tree, value));
-        reading::without_elements(&self.damage, space, key, stored)
+        Ok(stored.map(|value| detach_from_block(tree, value)))
     }
 
     pub(crate) fn snapshot(&self) -> TablesSnapshot {

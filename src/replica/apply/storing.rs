@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{EncodedRows, GainedDots, RowWriter};
-use crate::cache::row_cache::HeadRowToCache;
+use crate::cache::cached_key::HeadRowToCache;
 use crate::checkpoint::has_blob;
 use crate::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
 use crate::data_size::DataSize;
@@ -123,7 +123,7 @@ impl RowWriter<'_> {
                     encode_cell_for_storage(&cell).as_deref(),
                 );
             }
-            let list = edits.take(false);
+            let list = edits.take();
             let changes = pages
                 .to_store_changes()
                 .chain([Change::edit_elements(head.clone(), list.clone())]);
@@ -213,8 +213,8 @@ impl RowWriter<'_> {
     }
 
     fn cache_head(&self, row: &[u8], (cell, stored): (Arc<Cell>, &[u8]), ticket: CommitTicket) {
-        let head = HeadRowToCache::new(self.row_cache.hash(row), cell, stored);
-        self.row_cache.put_head(head, ticket);
+        let head = HeadRowToCache::new(cell, stored);
+        (self.row_cache).put_head(self.row_cache.hash(row), head, ticket);
     }
 
     /// Caches the removal of a row, which was submitted to storage.
@@ -236,6 +236,20 @@ impl RowWriter<'_> {
     ) {
         if !list.is_empty() {
             self.row_cache.apply_edits(hash, &list);
+        }
+        self.keep_until_committed(state, head, list, ticket);
+    }
+
+    /// Lets reads that miss the cache find edits that were submitted to storage.
+    #[inline]
+    pub(super) fn keep_until_committed(
+        &self,
+        state: &mut RegionState,
+        head: &Bytes,
+        list: EditList,
+        ticket: CommitTicket,
+    ) {
+        if !list.is_empty() {
             let pending = state.pending.get_mut();
             pending.put(head.clone(), list, ticket, self.committer.committed());
         }

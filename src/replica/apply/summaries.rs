@@ -29,7 +29,7 @@ const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
 /// A list that replaces all elements may be longer, because the cache sorts it once and cuts it into blocks.
 const MAX_WHOLE_LIST_BYTES: usize = if cfg!(test) { 900 } else { 1 << 20 };
 
-/// The limit for the names of a key that is removed at once, since they are one record of the log.
+/// The limit for the names of a key that is removed at once, since they wait for the commit together.
 const MAX_DROPPED_NAME_BYTES: usize = 1 << 20;
 
 /// Returns the size up to which a deleted key is removed at once. That takes about as long as Redis' `DEL`.
@@ -69,10 +69,6 @@ struct KeyEditor<'e> {
     stored: Vec<u8>,
     /// For the names of an element's former and new index row.
     index_names: [Vec<u8>; 2],
-    /// Whether the key's next list replaces all its elements.
-    is_whole: bool,
-    /// The size of the removals with which that list begins. They do not count towards its limit, since the store ignores them.
-    removal_bytes: usize,
     latest_stamp: u64,
 }
 
@@ -95,12 +91,12 @@ impl KeyEditor<'_> {
 
     #[inline]
     fn put_stored(&mut self, name: &[u8], cell: CellRef, stored: &[u8]) {
-        let limit = if self.is_whole {
+        let limit = if self.list.is_whole() {
             MAX_WHOLE_LIST_BYTES
         } else {
             MAX_LIST_BYTES
         };
-        if self.list.size_bytes() >= self.removal_bytes + limit {
+        if self.list.size_bytes() >= limit {
             self.end_list();
         }
         self.list
@@ -111,8 +107,7 @@ impl KeyEditor<'_> {
     }
 
     fn end_list(&mut self) {
-        let list = self.list.take(std::mem::take(&mut self.is_whole));
-        self.removal_bytes = 0;
+        let list = self.list.take();
         self.edits
             .lists
             .push((self.edits.latest_stamps.len(), list));
@@ -141,8 +136,6 @@ impl RowWriter<'_> {
             list,
             stored,
             index_names,
-            is_whole: false,
-            removal_bytes: 0,
             latest_stamp: 0,
         };
         for key in &mut updates {
@@ -211,7 +204,9 @@ impl RowWriter<'_> {
             edits.len() as u64 >= rows && edits.count_written() as u64 == rows
         };
         let is_whole = is_dropped || !may_hide && key.elements.as_deref().is_some_and(writes_all);
-        editor.is_whole = is_whole;
+        if is_whole {
+            editor.list.begin_whole();
+        }
         for (row, cell) in derived {
             self.put_with_large_values(state, (head, &row), cell, pages, editor)?;
         }
@@ -286,22 +281,23 @@ impl RowWriter<'_> {
         if !(1..=max_dropped_rows()).contains(&parts.iter().map(|part| part.rows).sum()) {
             return false;
         }
-        let (mut freed, list) = (DataSize::default(), &mut editor.list);
+        let (mut freed, mut name_bytes, list) = (DataSize::default(), 0, &mut editor.list);
+        list.begin_whole();
         let is_complete = self
             .reader
             .locked_region_rows(state)
             .walk_whole_key_if_cached(row, |name, stored| {
                 list.push(name, None);
+                name_bytes += name.len();
                 freed
                     .account_for_removal(row.len() - 1, name, stored)
                     .is_ok()
-                    && list.size_bytes() < MAX_DROPPED_NAME_BYTES
+                    && name_bytes < MAX_DROPPED_NAME_BYTES
             });
         if is_complete {
             editor.edits.growth.add(&freed);
-            editor.removal_bytes = editor.list.size_bytes();
         } else {
-            editor.list = EditListWriter::default();
+            editor.list.clear();
         }
         is_complete
     }

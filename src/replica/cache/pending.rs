@@ -25,15 +25,14 @@ pub(crate) struct PendingRows {
     sorted: usize,
 }
 
-/// Returns the row key and the encoded row of each edit.
-fn rows_of<'a>(head: &'a [u8], list: &'a EditList) -> impl Iterator<Item = (Bytes, &'a [u8])> {
+/// Calls `each` with the row key and the encoded row of each edit.
+fn for_each_row(head: &[u8], list: &EditList, mut each: impl FnMut(Bytes, Bytes)) {
     let key = head.split_last().map_or(head, |(_, key)| key);
-    list.iter().map(move |edit| {
-        (
-            [key, edit.name].concat().into(),
-            edit.value.unwrap_or_default(),
-        )
-    })
+    let edits = list.unpacked();
+    for edit in edits.iter() {
+        let value = edits.share(edit.value.unwrap_or_default());
+        each([key, edit.name].concat().into(), value);
+    }
 }
 
 impl PendingRows {
@@ -51,11 +50,11 @@ impl PendingRows {
         {
             if self.sorted > 0 {
                 self.sorted -= 1;
-                for (row, _) in rows_of(&head, &list) {
+                for_each_row(&head, &list, |row, _| {
                     if matches!(self.rows.get(&row), Some((_, latest)) if *latest <= oldest) {
                         self.rows.remove(&row);
                     }
-                }
+                });
             }
         }
     }
@@ -86,6 +85,13 @@ impl PendingRows {
         all.sort_indirect_by_key(|(ticket, ..)| *ticket);
     }
 
+    /// Returns whether the store may lack edits of the key with this head row. A long queue is not searched.
+    pub(crate) fn may_have_edits_of(&self, head: &[u8], committed: CommitTicket) -> bool {
+        let newest_first = self.submitted.iter().rev();
+        let mut queued = newest_first.take_while(|it| it.0 > committed).enumerate();
+        queued.any(|(at, (_, edited, _))| at >= LINEAR_SEARCH_MAX_LISTS || edited == head)
+    }
+
     /// Returns a pending row's encoded value, unless it was submitted after `latest_readable`.
     pub(crate) fn get(&mut self, row: &[u8], latest_readable: CommitTicket) -> Option<Bytes> {
         if self.submitted.len() > LINEAR_SEARCH_MAX_LISTS {
@@ -98,10 +104,9 @@ impl PendingRows {
             .iter()
             .rev()
             .filter(|(_, head, _)| head.starts_with(key));
-        let mut edits =
-            of_key.filter_map(|(ticket, _, list)| Some((ticket, list, list.find(name)?)));
-        let (ticket, list, edit) = edits.next()?;
-        (*ticket <= latest_readable).then(|| list.bytes().slice_ref(edit.value.unwrap_or_default()))
+        let mut edits = of_key.filter_map(|(ticket, _, list)| Some((ticket, list.find(name)?)));
+        let (ticket, value) = edits.next()?;
+        (*ticket <= latest_readable).then(|| value.unwrap_or_default())
     }
 
     /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest_readable`.
@@ -112,10 +117,9 @@ impl PendingRows {
         latest_readable: CommitTicket,
     ) -> Vec<(Bytes, Bytes)> {
         for (ticket, head, list) in self.submitted.iter().skip(self.sorted) {
-            for (row, cell) in rows_of(head, list) {
-                self.rows
-                    .insert(row, (list.bytes().slice_ref(cell), *ticket));
-            }
+            for_each_row(head, list, |row, cell| {
+                _ = self.rows.insert(row, (cell, *ticket))
+            });
         }
         self.sorted = self.submitted.len();
         if from >= to || self.rows.is_empty() {

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use self::ranges::RangeScan;
-use super::elements::CachedRows;
+use super::cached_key::{CachedElements, HeadRowToCache, may_be_packed};
 use super::ranks::MAX_SCANNED_ROWS;
 use super::row_cache::{
-    RowCache, decode_into_scratch, read_encoded_cell_or_empty, without_tombstoned_versions,
+    RowCache, decode_into_scratch, decode_zero_copy, read_encoded_cell_or_empty,
+    without_tombstoned_versions,
 };
 use crate::long_work::{LongWorkRegistry, ROW_BYTES};
 use crate::pages::LargeValueStore;
@@ -32,7 +33,13 @@ use redynamo_model::view::{KeyUsage, KeyedCellIter, StoredRowVisitor};
 use redynamo_model::{
     ElementEdits, Fault, PeekedCell, ReadText, RowKey, RowSource, SizeThresholds, rank, summarize,
 };
-use redynamo_storage::Store;
+use redynamo_storage::pack::PackedRun;
+use redynamo_storage::{CommitTicket, EditList, Store};
+
+/// A key with more rows is hardly ever packed in its head row, so the store is not asked.
+const MAX_PACKED_ROWS: u64 = 1_024;
+
+const CACHE_BYTES_PER_PACKED_ROW: u64 = 1 << 10;
 
 /// Reads the rows of a region whose lock the caller holds.
 pub struct RegionRows<'a> {
@@ -63,10 +70,7 @@ impl<'a> RegionRows<'a> {
         let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
-        let head = self
-            .cache
-            .get_or_load_head_row(self.store, kin)?
-            .into_shared();
+        let head = self.get_or_load_head(kin)?.into_shared();
         if RowKey::is_head(row) {
             Ok(head)
         } else if head.needs_collection_cleanup() || self.state.clear.is_some() {
@@ -81,41 +85,93 @@ impl<'a> RegionRows<'a> {
         let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
-        let shown = |head: &Cell, stored: &[u8]| {
+        let shown = |hides: Option<&Clock>, stored: &[u8]| {
             if stored.is_empty() {
                 return Ok(Cell::shared_empty());
             }
             let cell = Arc::new(decode_into_scratch(stored)?);
-            Ok(without_tombstoned_versions(
-                cell,
-                head.tombstoned_dots().as_deref(),
-            ))
+            Ok(without_tombstoned_versions(cell, hides))
         };
         let read_cached = || {
-            self.cache.with_cached_head_and_elements(kin, |head, rows| {
-                Some(shown(head, rows.get(&row[kin.len() - 1..])?))
+            self.cache.with_cached_elements(kin, |rows| {
+                let hides = rows.tombstoned_dots();
+                rows.with_row(&row[kin.len() - 1..], |it| shown(hides.as_deref(), it))
             })
         };
         if let Some(cell) = read_cached() {
             self.cache.count_hit();
             return cell;
         }
-        let head = self.cache.get_or_load_head_row(self.store, kin)?;
+        let head = self.get_or_load_head(kin)?;
         if head.cell().summary().is_none() {
             return Ok(Cell::shared_empty());
         }
-        // Only the first miss reads the whole key. What is missing after that would be missing each time.
-        let is_first_miss = |_: &Cell, rows: &CachedRows| Some(rows.is_blank());
-        if self.cache.with_cached_head_and_elements(kin, is_first_miss) == Some(true)
-            && self.cache_key_if_packed(head.cell(), row)?
-            && let Some(cell) = read_cached()
-        {
+        self.cache_key_at_first_miss(head.cell(), kin)?;
+        if let Some(cell) = read_cached() {
             return cell;
         }
         self.cache.count_miss(self.store);
         let stored = self.read_uncached(row)?;
         self.cache.put_element(row, &stored);
-        shown(head.cell(), &stored)
+        shown(head.cell().tombstoned_dots().as_deref(), &stored)
+    }
+
+    /// Returns a key's latest submitted head row, including versions that range tombstones hide. `row_prefix` is the prefix (key and
+    /// row type) of any of the key's rows.
+    #[inline]
+    fn get_or_load_head(&self, row_prefix: &[u8]) -> Result<PeekedCell, Fault> {
+        match self.cache.get_head(row_prefix)? {
+            Some(cell) => Ok(cell),
+            None => self.load_key(row_prefix).map(PeekedCell::Shared),
+        }
+    }
+
+    /// Reads and caches a head row that is not cached, and with it the elements of a small key.
+    fn load_key(&self, row_prefix: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let (stored, elements) = self.read_stored_key(row_prefix)?;
+        let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
+        if !self.cache.has_commit_failed() {
+            let head = HeadRowToCache {
+                edits: elements.as_ref().filter(|_| may_be_packed(&cell)),
+                ..HeadRowToCache::new(cell.clone(), &stored)
+            };
+            (self.cache).put_head(self.cache.hash(row_prefix), head, CommitTicket(0));
+        }
+        Ok(cell)
+    }
+
+    /// Caches all elements of a key of which none is cached, if the store keeps them together, so that reading one would cost as
+    /// much. What is missing after that would be missing each time.
+    fn cache_key_at_first_miss(&self, head: &Cell, row_prefix: &[u8]) -> Result<(), Fault> {
+        let parts = head.summary().map_or(&[][..], |it| &it.parts);
+        let rows: u64 = parts.iter().map(|part| part.rows).sum();
+        // A cache that cannot keep the key would read it again for each element.
+        let fits = rows <= MAX_PACKED_ROWS.min(self.cache.capacity() / CACHE_BYTES_PER_PACKED_ROW);
+        let is_blank = |rows: CachedElements| rows.is_blank().then_some(());
+        if fits
+            && !head.needs_collection_cleanup()
+            && (self.cache.with_cached_elements(row_prefix, is_blank)).is_some()
+            && let (_, Some(elements)) = self.read_stored_key(row_prefix)?
+        {
+            (self.cache).put_elements(self.cache.hash(row_prefix), &elements);
+        }
+        Ok(())
+    }
+
+    /// Returns a key's stored head row, which is empty if it is absent, and the list of all its elements if they are at hand.
+    fn read_stored_key(&self, row_prefix: &[u8]) -> Result<(Bytes, Option<EditList>), Fault> {
+        self.cache.count_miss(self.store);
+        let head = RowKey::head_of(row_prefix).unwrap_or_default();
+        let is_edited =
+            (self.state.pending.borrow()).may_have_edits_of(&head, self.cache.committed());
+        let Some(key) = self.store.get_key(&head)? else {
+            return Ok((Bytes::new(), None));
+        };
+        let run = key.elements.filter(|_| !is_edited);
+        Ok((
+            key.head,
+            run.map(|it| EditList::of_run(PackedRun::new(&it))),
+        ))
     }
 
     fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
@@ -164,25 +220,17 @@ impl RowSource for RegionRows<'_> {
         self.state.check_reservation_allows_row(head)?;
         let mut name = SmallVec::<u8, 64>::from([tag.byte()]);
         name.extend(element);
-        let copy_if_plain = |head: &Cell, rows: &CachedRows| {
-            let stored = rows.get(&name)?;
-            let of_key = head.tombstoned_dots();
-            let is_hidden = |dot| {
-                of_key
-                    .as_deref()
-                    .iter()
-                    .chain(&self.state.clear.as_ref())
-                    .any(|it| it.contains(dot))
-            };
-            let is_shown = !CellRef::read(stored)?.dots().any(is_hidden);
-            out.extend_from_slice(if is_shown { stored } else { &[] });
-            Some(())
+        let copy_if_plain = |rows: CachedElements| {
+            let of_key = rows.tombstoned_dots();
+            let tombstones = [of_key.as_deref(), self.state.clear.as_ref()];
+            let is_hidden = |dot| tombstones.iter().flatten().any(|it| it.contains(dot));
+            rows.with_row(&name, |stored| {
+                let is_shown = !CellRef::read(stored)?.dots().any(is_hidden);
+                out.extend_from_slice(if is_shown { stored } else { &[] });
+                Some(())
+            })?
         };
-        if (self
-            .cache
-            .with_cached_head_and_elements(head, copy_if_plain))
-        .is_none()
-        {
+        if (self.cache.with_cached_elements(head, copy_if_plain)).is_none() {
             return self
                 .read_row(&RowKey::element(head, tag, element))
                 .map(Some);
@@ -195,7 +243,7 @@ impl RowSource for RegionRows<'_> {
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
         self.meter_rows_read(1)?;
         self.state.check_reservation_allows_row(row)?;
-        let peeked = self.cache.get_or_load_head_row(self.store, row)?;
+        let peeked = self.get_or_load_head(row)?;
         let clear = self.state.clear.as_ref();
         let is_hidden = |clear: &Clock| peeked.cell().dots().any(|dot| clear.contains(dot));
         if !clear.is_some_and(is_hidden) && !self.has_stale_summary(peeked.cell()) {
@@ -263,8 +311,10 @@ impl RowSource for RegionRows<'_> {
 
     fn kept_text(&mut self, head: &Bytes) -> Option<Bytes> {
         let digest = self.digest_of_elements(head)?;
-        self.cache
-            .with_cached_head_and_elements(head, |_, rows| rows.text(digest))
+        self.cache.with_cached_elements(head, |rows| match rows {
+            CachedElements::Blocks(_, rows) => rows.text(digest),
+            CachedElements::Packed(_) => None,
+        })
     }
 
     fn keep_text(&mut self, head: &Bytes, text: &[u8]) {

@@ -1,7 +1,7 @@
 //! The row cache, which holds the only in-memory entry for a hot key.
 //!
 //! ```text
-//! hash of the key ─▶ shard ─▶ a short string or counter, in its stored form
+//! hash of the key ─▶ shard ─▶ a short string or a small collection, in its stored form
 //!                          └▶ or the head row with its summary, and the key's elements in order
 //! ```
 //!
@@ -29,17 +29,19 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::AccessStats;
+use super::cached_key::{CachedElements, CachedKey, HeadRowToCache};
 use super::elements::CachedRows;
-use super::row_table::{CachedKey, RowTable, UncommittedTickets};
+use super::row_table::{RowTable, UncommittedTickets};
 use redynamo_base::codec::Reader;
 use redynamo_base::lanes::Lanes;
 use redynamo_base::metrics::COUNTS_ANYTHING;
 use redynamo_base::scratch;
 use redynamo_base::tally::Tallied;
 use redynamo_base::type_settings::TypeSettings;
-use redynamo_causality::{Cell, CellRef, Clock, PlainCell, StringData};
+use redynamo_causality::{Cell, CellRef, Clock, PlainCell};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::{Fault, PeekedCell, RowKey};
+use redynamo_storage::pack::split_packed_row;
 use redynamo_storage::{CommitTicket, Committer, EditList, Space, Store};
 
 pub struct RowCache {
@@ -87,32 +89,7 @@ struct ClockEvictionHand {
     stuck_at: Option<CommitTicket>,
 }
 
-/// A head row to insert into the cache.
-pub(crate) struct HeadRowToCache<'a> {
-    /// The hash that identifies the key in the cache.
-    pub(crate) hash: u128,
-    pub(crate) cell: Arc<Cell>,
-    /// The encoded cell; empty if the row is absent.
-    pub(crate) stored: &'a [u8],
-    /// Whether the key has no visible elements yet, so that the cache will hold all of them without reading the store.
-    pub(crate) starts_empty: bool,
-}
-
-impl<'a> HeadRowToCache<'a> {
-    /// Describes the head row of a key that may already have elements.
-    pub(crate) fn new(hash: u128, cell: Arc<Cell>, stored: &'a [u8]) -> Self {
-        HeadRowToCache {
-            hash,
-            cell,
-            stored,
-            starts_empty: false,
-        }
-    }
-}
-
 const EVICTION_STEPS_PER_SHARD: usize = 16;
-/// A head row longer than this is cached decoded, so that reads share its value instead of copying it.
-const MAX_PACKED_HEAD_BYTES: usize = 1024;
 /// Deleted collections larger than this are freed in the background.
 const MAX_INLINE_FREE_BYTES: usize = 1 << 20;
 /// The number of rows that are prefetched together.
@@ -185,41 +162,18 @@ impl RowCache {
     pub(crate) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_ever_evicted_stored_key() {
-            self.put_head(
-                HeadRowToCache::new(hash, cell.clone(), stored),
-                CommitTicket(0),
-            );
+            let head = HeadRowToCache::new(cell.clone(), stored);
+            self.put_head(hash, head, CommitTicket(0));
         }
     }
 
-    /// Caches a head row that was submitted to storage with `ticket`.
-    pub(crate) fn put_head(&self, head: HeadRowToCache, ticket: CommitTicket) {
-        let HeadRowToCache { hash, stored, .. } = head;
-        let mut cell = head.cell;
-        let is_packed = cell.summary().is_none() && stored.len() <= MAX_PACKED_HEAD_BYTES;
-        let starts_empty = head.starts_empty || cell.summary().is_none();
-        let is_small =
-            |it: &StringData| it.as_large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES;
-        if !is_packed && cell.value_data().any(is_small) {
-            // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
-            cell = decode_zero_copy(Bytes::copy_from_slice(stored)).unwrap_or(cell);
-        }
-        let mut former = CachedKey::default();
-        let put = |key: &mut CachedKey| match key {
-            CachedKey::Packed(packed) if is_packed && packed.len() == stored.len() => {
-                packed.copy_from_slice(stored)
-            }
-            _ if is_packed => former = std::mem::replace(key, CachedKey::Packed(stored.into())),
-            CachedKey::Decoded(decoded) if !starts_empty => decoded.0 = cell,
-            _ => {
-                let decoded = Box::new((cell, CachedRows::new(starts_empty)));
-                former = std::mem::replace(key, CachedKey::Decoded(decoded));
-            }
-        };
+    /// Caches a head row that was submitted to storage with `ticket`, under the hash of its key.
+    pub(crate) fn put_head(&self, hash: u128, head: HeadRowToCache, ticket: CommitTicket) {
+        let (stored, mut former) = (head.stored, None);
         self.modify_shard(self.shard(hash), |table| {
-            table.upsert_with(hash, ticket, put)
+            table.upsert_with(hash, ticket, |key| former = key.put_head(head))
         });
-        if let CachedKey::Decoded(decoded) = former
+        if let Some(CachedKey::Decoded(decoded)) = former
             && decoded.1.memory_bytes() > MAX_INLINE_FREE_BYTES
         {
             self.garbage.lock().push(decoded.1);
@@ -241,32 +195,39 @@ impl RowCache {
     /// Applies edits that were submitted to storage to the key with this hash, if it is cached.
     pub(crate) fn apply_edits(&self, hash: u128, list: &EditList) {
         self.modify_shard(self.shard(hash), |table| {
-            table.modify_elements(hash, |rows| rows.apply(list))
+            table.modify(hash, |key| key.apply(list))
         });
         self.evict_to_capacity();
     }
 
-    /// Changes the cached rows of a key, if it is cached.
+    /// Gives a cached key all its elements.
+    pub(super) fn put_elements(&self, hash: u128, all: &EditList) {
+        self.modify_shard(self.shard(hash), |table| {
+            table.modify(hash, |key| key.put_elements(all))
+        });
+        self.evict_to_capacity();
+    }
+
+    /// Changes the cached rows of a key, if it is cached. A packed key is decoded for that.
     pub(super) fn modify_elements(&self, row_prefix: &[u8], change: impl FnOnce(&mut CachedRows)) {
         let hash = self.hash(row_prefix);
         self.modify_shard(self.shard(hash), |table| {
-            table.modify_elements(hash, change)
+            table.modify(hash, |key| _ = key.decode().map(|it| change(&mut it.1)))
         });
         self.evict_to_capacity();
     }
 
-    /// Calls `read` with a key's cached head row and elements. Returns `None` after a failed commit, because the cache may then
+    /// Calls `read` with a key's cached elements. Returns `None` after a failed commit, because the cache may then
     /// hold rows that the store lacks.
-    pub(super) fn with_cached_head_and_elements<T>(
+    pub(super) fn with_cached_elements<T>(
         &self,
         row_prefix: &[u8],
-        read: impl FnOnce(&Cell, &CachedRows) -> Option<T>,
+        read: impl FnOnce(CachedElements) -> Option<T>,
     ) -> Option<T> {
         let hash = self.hash(row_prefix);
-        match self.shard(hash).rows.read().get(hash)? {
-            CachedKey::Decoded(key) if !self.has_commit_failed() => read(&key.0, &key.1),
-            _ => None,
-        }
+        let table = self.shard(hash).rows.read();
+        let elements = table.get(hash)?.elements()?;
+        (!self.has_commit_failed()).then(|| read(elements))?
     }
 
     #[inline]
@@ -452,14 +413,10 @@ impl RowCache {
         }
     }
 
-    /// Returns a key's latest submitted head row, including versions that range tombstones hide. `row_prefix` is the prefix (key and row
-    /// type) of any of the key's rows.
+    /// Returns a key's latest submitted head row, including versions that range tombstones hide, or `None` on a miss. `row_prefix` is
+    /// the prefix (key and row type) of any of the key's rows.
     #[inline]
-    pub(super) fn get_or_load_head_row(
-        &self,
-        store: &dyn Store,
-        row_prefix: &[u8],
-    ) -> Result<PeekedCell, Fault> {
+    pub(super) fn get_head(&self, row_prefix: &[u8]) -> Result<Option<PeekedCell>, Fault> {
         let hash = self.hash(row_prefix);
         let table = self.shard(hash).rows.read();
         let cell = match table.get(hash) {
@@ -469,38 +426,23 @@ impl RowCache {
             {
                 None
             }
-            Some(CachedKey::Packed(stored)) => Some(PeekedCell::Own(decode_into_scratch(stored)?)),
+            Some(CachedKey::Packed(stored)) => {
+                let (head, _) = split_packed_row(stored);
+                Some(PeekedCell::Own(decode_into_scratch(head)?))
+            }
             Some(CachedKey::Decoded(key)) => Some(PeekedCell::Shared(key.0.clone())),
             None => (!table.has_ever_evicted_stored_key() && !self.is_warming_up())
                 .then(|| PeekedCell::Own(Cell::default())),
         };
         drop(table);
-        let Some(cell) = cell else {
-            return self
-                .load_head(store, row_prefix, hash)
-                .map(PeekedCell::Shared);
-        };
-        self.count_hit();
+        if cell.is_some() {
+            self.count_hit();
+        }
         Ok(cell)
     }
 
-    fn load_head(
-        &self,
-        store: &dyn Store,
-        row_prefix: &[u8],
-        hash: u128,
-    ) -> Result<Arc<Cell>, Fault> {
-        self.count_miss(store);
-        let stored =
-            read_encoded_cell_or_empty(store, &RowKey::head_of(row_prefix).unwrap_or_default())?;
-        let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
-        if !self.has_commit_failed() {
-            self.put_head(
-                HeadRowToCache::new(hash, cell.clone(), &stored),
-                CommitTicket(0),
-            );
-        }
-        Ok(cell)
+    pub(super) fn committed(&self) -> CommitTicket {
+        self.committer.committed()
     }
 
     pub(super) fn count_hit(&self) {
@@ -622,15 +564,8 @@ mod tests {
         if !cell.has_nothing_to_store() {
             cell.put_stored(&mut stored);
         }
-        cache.put_head(
-            HeadRowToCache {
-                hash: cache.hash(&row(key)),
-                cell,
-                stored: &stored,
-                starts_empty: false,
-            },
-            ticket,
-        );
+        let head = HeadRowToCache::new(cell, &stored);
+        cache.put_head(cache.hash(&row(key)), head, ticket);
     }
 
     fn has(cache: &RowCache, key: u64) -> bool {
@@ -674,15 +609,10 @@ mod tests {
     fn full_cache_never_evicts_uncommitted_rows() {
         let cache = cache(1 << 20);
         (0..20_000).for_each(|n| put(&cache, n, cell(n), submit(&cache)));
-        let store = MemoryStore::new();
         cache.prefetch_heads_into_cpu_cache((0..20_010).map(|n| cache.hash(&row(n))));
         for n in 0..20_000 {
-            assert_eq!(
-                cache
-                    .get_or_load_head_row(&store, &row(n))
-                    .map(PeekedCell::into_shared),
-                Ok(cell(n))
-            );
+            let head = cache.get_head(&row(n)).unwrap();
+            assert_eq!(head.map(PeekedCell::into_shared), Some(cell(n)));
         }
     }
 

@@ -3,11 +3,9 @@
 //! A general-purpose cache (quick_cache) needs three dependent memory loads to reach a cold entry, a sixth of the cost of a
 //! pipelined `GET`. Here the hash is the key and determines the slot, so a lookup is one load, which can be prefetched.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::elements::CachedRows;
-use redynamo_causality::{Cell, KeySummary, Version};
+use super::cached_key::CachedKey;
 use redynamo_storage::CommitTicket;
 
 const MIN_SLOTS: usize = 16;
@@ -20,37 +18,10 @@ const OCCUPIED_BIT: u32 = 1 << 31;
 const USED_BIT: u32 = 1 << 30;
 const TICKET_MASK: u32 = USED_BIT - 1;
 
-#[derive(Debug)]
-pub(super) enum CachedKey {
-    /// A short, encoded head row of a key without collections. Empty if the key is absent.
-    Packed(Box<[u8]>),
-    /// A decoded head row, and the key's cached elements.
-    Decoded(Box<(Arc<Cell>, CachedRows)>),
-}
-
-impl Default for CachedKey {
-    fn default() -> Self {
-        CachedKey::Packed(Box::default())
-    }
-}
-
 impl CachedKey {
-    fn is_absent(&self) -> bool {
-        matches!(self, CachedKey::Packed(stored) if stored.is_empty())
-    }
-
     /// Returns the memory usage in bytes, including two table slots and an average allocator overhead of one eighth.
     fn memory_bytes(&self) -> u64 {
-        let bytes = match self {
-            CachedKey::Packed(stored) => stored.len(),
-            CachedKey::Decoded(key) => {
-                let (head, rows) = &**key;
-                let versions = head.versions().iter();
-                let versions = versions.map(|it| size_of::<Version>() + it.payload.data_len());
-                let summary = head.summary().map_or(0, |_| size_of::<KeySummary>());
-                size_of::<Cell>() + versions.sum::<usize>() + summary + rows.memory_bytes()
-            }
-        };
+        let bytes = self.heap_bytes();
         (bytes + bytes / 8 + 2 * size_of::<TableSlot>()) as u64
     }
 }
@@ -179,24 +150,18 @@ impl RowTable {
         }
     }
 
-    /// Changes the rows of a key's collections, if the key is cached.
-    pub(crate) fn modify_elements(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
-        self.modify_elements_at(self.find_slot(hash), change);
+    /// Changes the entry of a key, if it is cached.
+    pub(crate) fn modify(&mut self, hash: u128, change: impl FnOnce(&mut CachedKey)) {
+        self.modify_at(self.find_slot(hash), change);
     }
 
-    fn modify_elements_at<T>(
-        &mut self,
-        at: usize,
-        change: impl FnOnce(&mut CachedRows) -> T,
-    ) -> Option<T> {
+    /// A free slot has the entry of an absent key, which `change` must leave as it is.
+    fn modify_at<T>(&mut self, at: usize, change: impl FnOnce(&mut CachedKey) -> T) -> T {
         let key = &mut self.places[at].key;
         let before = key.memory_bytes();
-        let CachedKey::Decoded(decoded) = key else {
-            return None;
-        };
-        let result = change(&mut decoded.1);
+        let result = change(key);
         self.weight = self.weight + key.memory_bytes() - before;
-        Some(result)
+        result
     }
 
     /// Removes the entry of a deleted key, if the deletion is committed.
@@ -213,9 +178,12 @@ impl RowTable {
     /// large collection takes one call per block of rows.
     pub(crate) fn try_evict_next_slot(&mut self, uncommitted: UncommittedTickets) -> bool {
         let at = self.hand % self.places.len();
-        let step =
-            |rows: &mut CachedRows| (!rows.is_single_block()).then(|| rows.try_evict_next_block());
-        let has_more_pieces = self.modify_elements_at(at, step).flatten();
+        let has_more_pieces = self.modify_at(at, |key| match key {
+            CachedKey::Decoded(key) if !key.1.is_single_block() => {
+                Some(key.1.try_evict_next_block())
+            }
+            _ => None,
+        });
         if has_more_pieces == Some(true) {
             return false;
         }

@@ -46,6 +46,9 @@ impl ElementRemovals {
         clear: &Clock,
     ) -> Result<bool, Fault> {
         let (mut list, mut freed) = (EditListWriter::default(), DataSize::default());
+        if is_whole {
+            list.begin_whole();
+        }
         for (row, raw) in rows {
             let is_removed = match PlainCell::read(raw) {
                 Some(plain) => clear.contains(plain.dot),
@@ -62,7 +65,7 @@ impl ElementRemovals {
             freed.account_for_removal(key.len(), name, raw)?;
         }
         if !rows.is_empty() {
-            self.lists.push((head.clone(), list.take(is_whole)));
+            self.lists.push((head.clone(), list.take()));
             self.freed.add(&freed);
         }
         Ok(true)

@@ -5,8 +5,9 @@ use std::fs;
 use std::ops::ControlFlow;
 
 use super::*;
-use crate::edits::EditListWriter;
+use crate::edits::{EditList, EditListWriter};
 use crate::format::{FORMER_FORMAT, check_format};
+use crate::pack::PackedRun;
 use crate::tables::tests::noise;
 use redynamo_base::id::Db;
 use redynamo_base::kind::Kind;
@@ -49,12 +50,21 @@ fn element(key: u64, number: u64) -> Bytes {
     row_of(key_of_row(&head(key)).unwrap(), &name(number))
 }
 
+fn new_list(is_whole: bool) -> EditListWriter {
+    let mut list = EditListWriter::default();
+    if is_whole {
+        list.begin_whole();
+    }
+    list
+}
+
 /// Changes one key in one of the ways that a replica may.
 pub(super) fn edit_some_key(rng: &mut Rng) -> Batch {
     let (key, mut list) = (rng.below(KEYS), EditListWriter::default());
     let value = |rng: &mut Rng| noise(rng.next_u64(), 1 + rng.below(70) as usize);
     let is_whole = rng.chance(0.25);
     if is_whole {
+        list.begin_whole();
         (0..NAMES).for_each(|number| list.push(&name(number), None));
     }
     let count = [0, 1, 2, 6, 30, 90, 240][rng.below(7) as usize];
@@ -66,7 +76,7 @@ pub(super) fn edit_some_key(rng: &mut Rng) -> Batch {
         let value = (is_whole || rng.chance(writes)).then(|| value(rng));
         list.push(&name(*number), value.as_deref());
     }
-    let list = Change::edit_elements(head(key), list.take(is_whole));
+    let list = Change::edit_elements(head(key), list.take());
     match rng.below(6) {
         0 if is_whole && numbers.is_empty() => vec![Change::remove(Space::Data, head(key)), list],
         // A purge may remove the head row first.
@@ -92,8 +102,7 @@ pub(super) fn edit_some_key(rng: &mut Rng) -> Batch {
     .into_iter()
     .flat_map(|change| {
         let is_first_of_whole = is_whole && !change.is_edit_list;
-        let touch = is_first_of_whole
-            .then(|| Change::edit_elements(head(key), EditListWriter::default().take(false)));
+        let touch = is_first_of_whole.then(|| Change::edit_elements(head(key), EditList::EMPTY));
         touch.into_iter().chain([change])
     })
     .collect()
@@ -139,6 +148,26 @@ fn bound(rng: &mut Rng, key: u64) -> Bytes {
     }
 }
 
+/// Checks what one lookup returns of a key.
+fn is_read_whole(store: &DiskStore, model: &Model, key: u64, context: &str) -> bool {
+    let (row, stored) = (head(key), store.get_key(&head(key)).unwrap());
+    let value = stored.as_ref().map(|it| &it.head);
+    assert_eq!(value, model.get(&row), "{context}");
+    let Some(run) = stored.and_then(|it| it.elements) else {
+        return false;
+    };
+    let mut elements = model.range(row.clone()..RowKey::key_upper_bound(&row));
+    elements.next();
+    PackedRun::new(&run).for_each(|name, value| {
+        let expected = elements
+            .next()
+            .map(|it| (&it.0[row.len() - 1..], &it.1[..]));
+        assert_eq!(Some((name, value)), expected, "{context}");
+    });
+    assert_eq!(elements.next(), None, "{context}");
+    true
+}
+
 fn assert_reads_match(store: &DiskStore, model: &Model, rng: &mut Rng, context: &str) {
     let all = Vec::from_iter(model.clone());
     assert_eq!(
@@ -146,6 +175,7 @@ fn assert_reads_match(store: &DiskStore, model: &Model, rng: &mut Rng, context: 
         all,
         "{context}"
     );
+    (0..KEYS).for_each(|key| _ = is_read_whole(store, model, key, context));
     let snapshot = store.snapshot_keyspace(Space::Data).unwrap();
     for _ in 0..4 {
         let key = rng.below(KEYS);
@@ -247,12 +277,12 @@ fn keys_read_like_rows_through_flushes_repeated_flushes_copies_and_restarts() {
 
 /// Writes the first `count` elements of a key, with values of `len` bytes.
 fn put_elements(key: u64, count: u64, len: usize, is_whole: bool) -> Batch {
-    let mut list = EditListWriter::default();
+    let mut list = new_list(is_whole);
     (0..count)
         .for_each(|number| list.push(&name(number), Some(&noise(key + number + len as u64, len))));
     vec![
         Change::put(Space::Data, head(key), "head"),
-        Change::edit_elements(head(key), list.take(is_whole)),
+        Change::edit_elements(head(key), list.take()),
     ]
 }
 
@@ -292,6 +322,33 @@ fn a_key_is_one_stored_row_or_blocks_or_loose_by_its_size() {
 }
 
 #[test]
+fn one_lookup_reads_a_small_key_whole_wherever_its_edits_are() {
+    let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let store = open(tmp.path());
+    for (count, len, is_whole) in [(5, 20, true), (2, 21, false), (7, 22, false), (8, 23, true)] {
+        write(&store, &mut model, put_elements(0, count, len, is_whole));
+        assert!(is_read_whole(&store, &model, 0, "in the memtable"));
+        store.begin_flush();
+        assert!(is_read_whole(&store, &model, 0, "in a sealed one"));
+        if len % 2 == 0 {
+            flush(&store);
+        }
+        assert!(is_read_whole(&store, &model, 0, "after a flush"));
+    }
+}
+
+#[test]
+fn the_log_has_no_removals_of_a_key_that_is_replaced() {
+    let tmp = tempfile::tempdir().unwrap();
+    let (store, mut list) = (open(tmp.path()), new_list(true));
+    (0..NAMES).for_each(|number| list.push(&name(number), None));
+    let before = store.usage().wal_bytes;
+    let deletion = vec![Change::edit_elements(head(0), list.take())];
+    store.write(deletion, Durability::Buffered).unwrap();
+    assert!(store.usage().wal_bytes - before < 70);
+}
+
+#[test]
 fn a_flush_rewrites_only_the_blocks_with_edits_and_a_deletion_removes_all() {
     let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
     let store = open(tmp.path());
@@ -302,14 +359,15 @@ fn a_flush_rewrites_only_the_blocks_with_edits_and_a_deletion_removes_all() {
 
     let mut list = EditListWriter::default();
     (0..60).for_each(|number| list.push(&name(2 * number), None));
-    let hash_removal = vec![Change::edit_elements(head(0), list.take(false))];
+    let hash_removal = vec![Change::edit_elements(head(0), list.take())];
     let (left, _) = flush_batch(&store, &mut model, hash_removal);
     assert!(left <= rows / 2 + 2, "{left} of {rows}");
 
+    list.begin_whole();
     (0..120).for_each(|number| list.push(&name(number), None));
     let deletion = vec![
         Change::remove(Space::Data, head(0)),
-        Change::edit_elements(head(0), list.take(true)),
+        Change::edit_elements(head(0), list.take()),
     ];
     assert_eq!(flush_batch(&store, &mut model, deletion), (0, left));
 }
@@ -379,14 +437,14 @@ fn repeat_flush_of_split_key(count: u64, is_whole: bool) {
         .unwrap();
     assert!(store.shared.tables.is_copying(Space::Data));
 
-    let mut list = EditListWriter::default();
+    let mut list = new_list(is_whole);
     let removed = 1..if is_whole { count } else { count / 2 };
     removed.for_each(|number| list.push(&name(number), None));
     list.push(&name(0), Some(b"a new value"));
     write(
         &store,
         &mut model,
-        vec![Change::edit_elements(head(0), list.take(is_whole))],
+        vec![Change::edit_elements(head(0), list.take())],
     );
     store.begin_flush();
     fs::rename(source, &aside).unwrap();
@@ -417,7 +475,7 @@ fn a_key_that_dies_young_leaves_nothing_in_the_tables() {
     for key in 0..200 {
         let removal = [
             Change::remove(Space::Data, head(key)),
-            Change::edit_elements(head(key), EditListWriter::default().take(true)),
+            Change::edit_elements(head(key), new_list(true).take()),
         ];
         store
             .write(
@@ -486,7 +544,7 @@ fn a_flush_over_a_damaged_block_keeps_the_elements_of_the_others() {
     // Removes nothing, but in each block.
     let mut list = EditListWriter::default();
     (0..120).for_each(|number| list.push(&[&name(number)[..], &[0]].concat(), None));
-    let edits = Change::edit_elements(head(0), list.take(false));
+    let edits = Change::edit_elements(head(0), list.take());
     store.write(vec![edits], Durability::Buffered).unwrap();
     flush(&store);
     assert_eq!(read_all(), before);

@@ -5,14 +5,16 @@ use std::iter::Peekable;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::disk_waits::DiskWaits;
 use crate::edits::split_element_row;
-use crate::memtable::{Content, Memtable, Row, Rows, SpanRows};
+use crate::memtable::{Content, Elements, Memtable, Row, Rows, SpanRows};
+use crate::pack::{PackedRun, StoredElements, StoredHead};
 use crate::span::Span;
 use crate::tables::FrozenTables;
 use crate::wal::SealedSegment;
-use crate::{KeyspaceSnapshot, RowIterator, RowResult, Space, StoreError};
+use crate::{EditList, KeyspaceSnapshot, RowIterator, RowResult, Space, StoreError, StoredKey};
 
 /// The active and sealed memtables.
 pub(super) struct Layers {
@@ -75,6 +77,67 @@ impl Layers {
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Memtable> {
         let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
         std::iter::once(&self.active).chain(sealed)
+    }
+}
+
+/// What the memtables hold of one key: its entries, newest first, up to one that makes the older ones irrelevant.
+pub(super) struct UnflushedKey {
+    entries: SmallVec<Row, 2>,
+    /// The value of the head row, if a memtable has changed it.
+    head: Option<Option<Bytes>>,
+    /// Whether the elements in the tables are all replaced.
+    is_whole: bool,
+}
+
+impl UnflushedKey {
+    pub(crate) fn new<'a>(newest_first: impl Iterator<Item = &'a Memtable>, head: &[u8]) -> Self {
+        let mut key = UnflushedKey {
+            entries: SmallVec::new(),
+            head: None,
+            is_whole: false,
+        };
+        for entry in newest_first.filter_map(|it| it.entry_of_key(head)) {
+            key.head = key.head.or_else(|| entry.change());
+            if !key.is_whole {
+                key.is_whole = entry.elements().is_none_or(Elements::is_whole);
+                key.entries.push(entry.clone());
+            }
+        }
+        key
+    }
+
+    /// Applies the entries to the head row in the tables.
+    pub(crate) fn over(
+        self,
+        tables: impl FnOnce() -> Result<Option<StoredHead>, StoreError>,
+    ) -> Result<Option<StoredKey>, StoreError> {
+        let oldest_first = self.entries.iter().rev();
+        let lists: Option<Vec<_>> = oldest_first
+            .map(|it| it.elements()?.short_lists())
+            .collect();
+        let (head, stored) = match self.head {
+            Some(None) => return Ok(None),
+            Some(Some(head)) if self.is_whole || lists.is_none() => (head, None),
+            // A damaged table must not keep a newer head row from being read.
+            Some(Some(head)) => (head, tables().ok().flatten().map(|it| it.elements)),
+            None => match tables()? {
+                Some(StoredHead { head, elements }) => (head, Some(elements)),
+                None => return Ok(None),
+            },
+        };
+        let run = match stored {
+            _ if self.is_whole => Some(Bytes::new()),
+            Some(StoredElements::Packed(run)) => Some(run),
+            _ => None,
+        };
+        let edit = |run: Bytes, list: &EditList| {
+            let mut edited = Vec::new();
+            list.put_edited_run(PackedRun::new(&run), &mut edited);
+            edited.into()
+        };
+        let elements = lists.zip(run);
+        let elements = elements.map(|(lists, run)| lists.into_iter().flatten().fold(run, edit));
+        Ok(Some(StoredKey { head, elements }))
     }
 }
 

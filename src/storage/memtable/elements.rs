@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::{Index, Row, SpanRows};
 use crate::EditList;
-use crate::edits::{Edit, compare_names};
+use crate::edits::{Edit, UnpackedEdits, compare_names};
 
 /// The most lists, and their bytes, that a reader has to search or sort.
 const MAX_LISTS: usize = if cfg!(test) { 3 } else { 32 };
@@ -66,7 +66,6 @@ impl Elements {
     }
 
     fn push(&mut self, list: EditList) {
-        let list = list.without_leading_removals();
         let bytes = |lists: &[EditList]| lists.iter().map(|it| it.bytes().len()).sum::<usize>();
         match &mut self.edits {
             _ if list.is_empty() => {}
@@ -101,6 +100,14 @@ impl Elements {
         }
     }
 
+    /// Returns the edits as they were logged, oldest first, unless they are many.
+    pub(crate) fn short_lists(&self) -> Option<&[EditList]> {
+        match &self.edits {
+            Edits::Lists(lists) => Some(lists),
+            _ => None,
+        }
+    }
+
     /// Whether the key has no elements but those that are written here.
     pub(crate) fn is_whole(&self) -> bool {
         self.is_whole
@@ -122,8 +129,7 @@ impl Elements {
     pub(super) fn get(&self, name: &[u8]) -> Option<Option<Bytes>> {
         let edited = match self.searchable() {
             Ok(index) => index.get(name).map(Row::value),
-            Err(lists) => (lists.iter().rev())
-                .find_map(|list| Some(row_of_edit(list, list.find(name)?).value())),
+            Err(lists) => lists.iter().rev().find_map(|list| list.find(name)),
         };
         edited.or(self.is_whole.then_some(None))
     }
@@ -146,14 +152,13 @@ impl Elements {
 }
 
 fn sort_lists(lists: &[EditList], (from, to): (&[u8], &[u8]), descends: bool) -> SpanRows {
+    let lists = SmallVec::<_, 4>::from_iter(lists.iter().map(EditList::unpacked));
     let mut edits = Vec::with_capacity(64);
-    for list in lists {
+    for list in &lists {
         let is_within =
             |name: &[u8]| (from.is_empty() || name >= from) && (to.is_empty() || name < to);
-        // A whole list hides what it removes anyway.
-        let is_meant =
-            |edit: &Edit| (edit.value.is_some() || !list.is_whole()) && is_within(edit.name);
-        edits.extend(list.iter().filter(is_meant).map(|edit| (list, edit)));
+        let within = list.iter().filter(|edit| is_within(edit.name));
+        edits.extend(within.map(|edit| (list, edit)));
     }
     // The sort is stable, so the last edit of a name comes first.
     edits.reverse();
@@ -175,11 +180,12 @@ fn index_of(lists: &[EditList]) -> Box<Index> {
 }
 
 fn put_list(index: &mut Index, list: &EditList) {
+    let list = list.unpacked();
     list.iter()
-        .for_each(|edit| index.put(row_of_edit(list, edit)));
+        .for_each(|edit| index.put(row_of_edit(&list, edit)));
 }
 
-fn row_of_edit(list: &EditList, edit: Edit) -> Row {
-    let bytes = list.bytes().slice_ref(edit.both);
+fn row_of_edit(list: &UnpackedEdits, edit: Edit) -> Row {
+    let bytes = list.share(edit.both);
     Row::new(bytes, edit.name.len() as u16, edit.value.is_none())
 }

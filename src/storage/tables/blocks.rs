@@ -1,4 +1,4 @@
-//! Blocks: the [packed](super::pack) elements of a key that are too many for its head row, in rows of a few kilobytes.
+//! Blocks: the [packed](crate::pack) elements of a key that are too many for its head row, in rows of a few kilobytes.
 //!
 //! ```text
 //! directory, in the head row   for each block in order: number · size · length of its bound · bound     (numbers are varints)
@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::pack::{Packer, StoredElements, common_prefix_len, take, take_number};
-use crate::edits::split_element_row;
+use crate::edits::{EditList, split_element_row};
 use crate::memtable::Row;
+use crate::pack::{MAX_HEAD_BYTES, Packer, StoredElements, common_prefix_len, take, take_number};
 use redynamo_base::codec::{DecodeError, Decoded, put_bytes, put_varint};
 
 const TAG: u8 = u8::MAX;
@@ -25,8 +25,6 @@ pub(super) const END_OF_KEY: &[u8] = &[TAG, u8::MAX];
 
 /// A block ends once it has this size.
 const BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4 << 10 };
-/// The limit of a head row's elements, or of its directory. Every read of the head reads them too.
-const MAX_HEAD_BYTES: usize = if cfg!(test) { 600 } else { 16 << 10 };
 /// The limit of a key's blocks together. A flush holds them in memory, and may have to unpack them all.
 const MAX_KEY_BYTES: usize = if cfg!(test) { 4_000 } else { 4 << 20 };
 /// The limit of the average row key of elements, beyond a few long ones. Packing drops what row keys share, so longer ones could
@@ -103,6 +101,7 @@ struct NextBlock {
 }
 
 /// What a flush writes for a packed key.
+#[derive(Default)]
 pub(super) struct PackedKey {
     pub(super) elements: StoredElements,
     /// The new blocks under their names, in order.
@@ -113,6 +112,18 @@ pub(super) struct PackedKey {
     pub(super) size: usize,
     /// An estimate: it takes the blocks that stay to be like the new ones.
     pub(super) element_count: usize,
+}
+
+impl PackedKey {
+    /// Takes the elements of a packed list as they are. Its names are short enough, since it fits a head row even unpacked.
+    pub(super) fn of_list(key: &[u8], list: &EditList) -> Option<PackedKey> {
+        let run = list.packed()?.bytes();
+        let fits = (1..=MAX_HEAD_BYTES).contains(&run.len()) && key.len() <= MAX_MEAN_ROW_KEY_BYTES;
+        fits.then(|| PackedKey {
+            elements: StoredElements::Packed(list.bytes().slice_ref(run)),
+            ..PackedKey::default()
+        })
+    }
 }
 
 impl KeyPacker {

@@ -2,7 +2,7 @@
 //!
 //! | the key in the tables | its edits | it is written |
 //! |---|---|---|
-//! | any | whole | [packed](super::pack): in its head row if it is small, and otherwise in [blocks](super::blocks) |
+//! | any | whole | [packed](crate::pack): in its head row if it is small, and otherwise in [blocks](super::blocks) |
 //! | packed | not whole | packed: only the blocks that have edits |
 //! | loose | not whole | loose: only the edited rows |
 //!
@@ -21,11 +21,11 @@ use bytes::Bytes;
 
 use super::Tables;
 use super::blocks::{BlockEntry, END_OF_KEY, KeyPacker, PackedKey, block_row};
-use super::pack::{StoredElements, StoredHead};
 use super::reading::TablesSnapshot;
 use super::write_back::RowSink;
 use crate::edits::{HEAD_NAME, key_of_row, row_of};
 use crate::memtable::{Elements, Row};
+use crate::pack::{StoredElements, StoredHead};
 use crate::{Space, StoreError};
 use redynamo_base::rng::Rng;
 
@@ -163,6 +163,11 @@ impl<'a> KeyWriter<'a> {
         directory: &[BlockEntry],
         chance: Option<&mut Rng>,
     ) -> Result<Option<PackedKey>, StoreError> {
+        if let Some([list]) = self.edits.short_lists()
+            && let Some(logged) = PackedKey::of_list(self.key, list)
+        {
+            return Ok(Some(logged));
+        }
         let (mut packer, mut edited) = (KeyPacker::default(), 0);
         let size = |row: &Row| row.key().len() + row.value_slice().map_or(0, <[u8]>::len);
         let mut edits = (self.edits.all())

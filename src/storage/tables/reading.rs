@@ -1,4 +1,4 @@
-//! Reads rows from a snapshot of the tables, and unpacks the keys that are [packed](super::pack).
+//! Reads rows from a snapshot of the tables, and unpacks the keys that are [packed](crate::pack).
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use super::blocks::{
     BlockEntry, END_OF_KEY, block_name, blocks_within, decode_directory, is_block_row,
 };
 use super::moving::TreeSplits;
-use super::pack::{StoredElements, StoredHead, find_packed, unpack};
 use super::{bounds, read_error};
 use crate::edits::{HEAD_NAME, key_of_row, row_of, split_element_row};
 use crate::memtable::Row;
+use crate::pack::{StoredElements, StoredHead, find_packed, unpack};
 use crate::span::Span;
 use crate::{Damage, DamagedPart, RESERVED_KEY, RowIterator, RowResult, Space, StoreError};
 use redynamo_base::codec::Decoded;
@@ -165,10 +165,7 @@ impl TablesSnapshot {
         trees: Trees,
         head: &[u8],
     ) -> Result<Option<StoredHead>, StoreError> {
-        let stored = self.get_stored(trees, Space::Data, head)?;
-        stored
-            .map(|stored| checked(&self.damage, StoredHead::decode(stored)))
-            .transpose()
+        decode_head(&self.damage, self.get_stored(trees, Space::Data, head)?)
     }
 
     pub(super) fn frozen(&self, trees: Trees, space: Space) -> FrozenTables {
@@ -270,6 +267,13 @@ impl TablesSnapshot {
 #[inline]
 pub(super) fn may_be_packed(space: Space, row: &[u8], value: &[u8]) -> bool {
     StoredHead::has_magic(value) && space == Space::Data && RowKey::is_head(row)
+}
+
+pub(super) fn decode_head(
+    damage: &Damage,
+    stored: Option<Bytes>,
+) -> Result<Option<StoredHead>, StoreError> {
+    checked(damage, stored.map(StoredHead::decode).transpose())
 }
 
 /// Returns the value of a row, given what is stored under its key.

@@ -12,9 +12,9 @@ use super::super::span::Span;
 use super::block_size::BLOCK_SIZES;
 use super::blocks::decode_directory;
 use super::moving::{MIN_FREE_BYTES_TO_COPY, uses_copying_compaction};
-use super::pack::StoredElements;
 use super::{Space, Tables};
 use crate::edits::{HEAD_NAME, row_of};
+use crate::pack::StoredElements;
 use redynamo_base::rng::Rng;
 
 /// The minimum bytes of overwritten or deleted rows for which rewriting a keyspace is worthwhile.

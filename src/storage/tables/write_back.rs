@@ -11,12 +11,12 @@ use bytes::Bytes;
 
 use super::blocks::is_block_row;
 use super::key_writer::KeyWriter;
-use super::pack::{StoredElements, StoredHead};
 use super::reading::may_be_packed;
 use super::stale::{FlushedBytes, Sampler};
 use super::{Tables, encode_marker, manifest};
 use crate::capacity::DiskCapacity;
 use crate::memtable::Memtable;
+use crate::pack::{StoredElements, StoredHead};
 use crate::span::Span;
 use crate::wal::FlushPosition;
 use crate::{RESERVED_KEY, Space, StoreError};
@@ -162,22 +162,16 @@ impl Tables {
         self.run_update(|| ranges.into_iter().flatten().try_for_each(remove))
     }
 
-    /// Returns whether the head row holds the key's elements.
-    pub(crate) fn is_in_one_row(&self, head: &[u8]) -> Result<bool, StoreError> {
-        let elements = self.stored_elements(head)?;
-        Ok(matches!(elements, StoredElements::Packed(_)))
-    }
-
     /// Returns whether the key is stored as the former format has it.
     pub(crate) fn is_loose(&self, head: &[u8]) -> Result<bool, StoreError> {
         Ok(self.stored_elements(head)? == StoredElements::Loose)
     }
 
     pub(super) fn stored_elements(&self, head: &[u8]) -> Result<StoredElements, StoreError> {
-        let stored = self
-            .snapshot()
-            .get_head(self.trees_by_index(Space::Data), head)?;
-        Ok(stored.map(|it| it.elements).unwrap_or_default())
+        Ok(self
+            .get_head(head)?
+            .map(|it| it.elements)
+            .unwrap_or_default())
     }
 }
 

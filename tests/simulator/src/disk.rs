@@ -16,8 +16,12 @@ use super::plant::{Plant, end_of, forget_counting};
 use redynamo_base::codec::Reader;
 use redynamo_base::rng::Rng;
 use redynamo_causality::Cell;
+use redynamo_model::RowKey;
+use redynamo_model::row::next_row_key;
+use redynamo_storage::StoredKey;
 use redynamo_storage::edits::one_change_per_row;
 use redynamo_storage::memory::DiskImage;
+use redynamo_storage::pack::Packer;
 use redynamo_storage::{
     Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, RangeResult, Space,
     Store, StoreError, StoreUsage, SyncPolicy, Visitor,
@@ -169,9 +173,23 @@ impl Store for SimDisk {
         self.wear.lock().written / 256 % 2 == 1
     }
 
-    fn is_packed(&self, head: &[u8]) -> bool {
+    fn get_key(&self, row: &[u8]) -> Result<Option<StoredKey>, StoreError> {
+        const MAX_ROWS: usize = 40;
+        let Some(head) = self.get(Space::Data, row)? else {
+            return Ok(None);
+        };
+        let mut elements = None;
         // For half of the keys, so that each run has both ways of reading.
-        head.get(8).is_some_and(|token| token % 2 == 0)
+        if row.get(8).is_some_and(|token| token % 2 == 0) {
+            let (from, to) = (next_row_key(row), RowKey::key_upper_bound(row));
+            let rows = self.range(Space::Data, &from, &to, MAX_ROWS)?;
+            let mut packer = Packer::default();
+            for (element, value) in &rows {
+                packer.push(&element[row.len() - 1..], value);
+            }
+            elements = (rows.len() < MAX_ROWS).then(|| packer.take().into());
+        }
+        Ok(Some(StoredKey { head, elements }))
     }
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {

@@ -25,7 +25,8 @@ impl ElementClaims {
                 claims.insert(change.key.clone(), BTreeSet::new());
             }
             if let Some(names) = claims.get_mut(&change.key) {
-                let written = list.iter().filter(|edit| edit.value.is_some());
+                let edits = list.unpacked();
+                let written = edits.iter().filter(|edit| edit.value.is_some());
                 names.extend(written.map(|edit| edit.name.to_vec()));
             }
         }
@@ -64,8 +65,11 @@ mod tests {
         let head = RowKey::head(Db(0), b"key");
         let list = |name: &[u8], is_whole| {
             let mut list = EditListWriter::default();
+            if is_whole {
+                list.begin_whole();
+            }
             list.push(name, Some(b"value"));
-            Change::edit_elements(head.clone(), list.take(is_whole))
+            Change::edit_elements(head.clone(), list.take())
         };
         let is_false = |batch: Vec<Change>| {
             let store = MemoryStore::new();

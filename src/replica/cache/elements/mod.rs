@@ -8,8 +8,7 @@
 //! need not skip deletion markers or rows that a range tombstone hides. A collection created while its key was cached is
 //! completely known.
 //!
-//! In this module, a row's name is its tag followed by its element. A small collection fits in one [`RowBlock`]; a large one is
-//! evicted piece by piece.
+//! In this module, a row's name is its tag followed by its element. A large collection is evicted block by block.
 
 mod piece;
 
@@ -143,10 +142,13 @@ impl CachedRows {
     pub(crate) fn apply(&mut self, list: &EditList) {
         if !list.is_whole() {
             return list
+                .unpacked()
                 .iter()
                 .for_each(|edit| self.put(edit.name, edit.value.unwrap_or_default()));
         }
-        let written = list
+        let list = list.without_implied_removals();
+        let edits = list.unpacked();
+        let written = edits
             .iter()
             .filter_map(|edit| Some((edit.name, edit.value?)));
         let mut rows: SmallVec<_, 32> = written.collect();

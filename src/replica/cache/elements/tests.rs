@@ -66,11 +66,12 @@ fn cached_ranges_match_the_store_under_writes_rewrites_fills_and_eviction() {
                 }
                 3 if turn % 20 == 0 => {
                     let mut list = EditListWriter::default();
+                    list.begin_whole();
                     list.push(&from, None);
                     model.remove(&from);
                     model.retain(|name, _| !name.is_empty() && rng.chance(0.9));
                     (model.iter().rev()).for_each(|(name, value)| list.push(name, Some(value)));
-                    cached.apply(&list.take(true));
+                    cached.apply(&list.take());
                     assert!(check_walks(&cached, &model, b"", &[9]));
                 }
                 0..=5 => {

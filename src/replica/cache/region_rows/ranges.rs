@@ -8,9 +8,9 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::RegionRows;
-use crate::cache::elements::{CachedRows, MAX_NAME_BYTES, WalkEnd};
+use crate::cache::cached_key::{CachedElements, may_be_packed};
+use crate::cache::elements::{MAX_NAME_BYTES, WalkEnd};
 use crate::cache::row_cache::{decode_into_scratch, decode_zero_copy, without_tombstoned_versions};
-use redynamo_base::kind::Kind;
 use redynamo_base::scratch::carve;
 use redynamo_causality::{Cell, Clock, PlainCell};
 use redynamo_model::key_reader::RowPage;
@@ -30,11 +30,6 @@ const CACHE_COPY_MAX_ROWS_AND_BYTES: (usize, usize) = if cfg!(test) {
 
 /// Fewer rows are looked up one by one, since a scan may have to skip thousands of deleted rows between them.
 const MIN_SCANNED_ROWS: usize = if cfg!(test) { 2 } else { 16 };
-
-/// A key with more rows is hardly ever packed, so the store is not asked.
-const MAX_PACKED_ROWS: u64 = 1_024;
-
-const CACHE_BYTES_PER_PACKED_ROW: u64 = 1 << 10;
 
 /// A row key and the encoded row.
 type StoredRow = (Bytes, Bytes);
@@ -113,7 +108,13 @@ impl RegionRows<'_> {
         if has_no_rows(&head) {
             return Ok(RowPage::default());
         }
-        let (mut rows, end) = self.read_cached(&mut scan, (limit, max_page_bytes()));
+        let (mut rows, mut end) = self.read_cached(&mut scan, (limit, max_page_bytes()));
+        if let (WalkEnd::Unknown(_), [], Some(len)) = (&end, &rows[..], scan.key_prefix_len())
+            && may_be_packed(&head)
+        {
+            self.cache_key_at_first_miss(&head, &scan.from[..=len])?;
+            (rows, end) = self.read_cached(&mut scan, (limit, max_page_bytes()));
+        }
         let mut next = None;
         if matches!(end, WalkEnd::Unknown(_)) {
             let (read, rest) = self.read_range_and_cache(&head, &scan, limit - rows.len())?;
@@ -146,8 +147,8 @@ impl RegionRows<'_> {
             })
         };
         let (mut rows, mut bytes, mut next) = (0, 0, None);
-        let walk = |head: &Cell, cached: &CachedRows| {
-            let of_key = head.tombstoned_dots();
+        let walk = |cached: CachedElements| {
+            let of_key = cached.tombstoned_dots();
             let tombstones = [of_key.as_deref(), self.state.clear.as_ref()];
             let take = |name: &[u8], stored: &[u8]| {
                 let (max_rows, max_bytes) = CACHE_COPY_MAX_ROWS_AND_BYTES;
@@ -162,21 +163,18 @@ impl RegionRows<'_> {
                 }
                 goes_on
             };
-            (!has_no_rows(head)).then(|| {
-                if scan.descends {
-                    cached.scan_descending(from, to, take)
-                } else {
-                    cached.scan_ascending(from, to, take)
-                }
-            })
+            let is_string = matches!(cached, CachedElements::Blocks(head, _) if has_no_rows(head));
+            (!is_string).then(|| cached.scan((from, to), scan.descends, take))
         };
-        let end = self
-            .cache
-            .with_cached_head_and_elements(&scan.from[..=len], walk);
+        let end = self.cache.with_cached_elements(&scan.from[..=len], walk);
         Ok(match end {
             Some(WalkEnd::Unknown(name)) => (rows, Some(row(&name, false))),
             Some(_) => (rows, next),
-            None => (0, Some(start.clone())),
+            None => {
+                let head = self.cache.get_head(&scan.from[..=len])?;
+                let is_empty = head.is_some_and(|it| has_no_rows(it.cell()));
+                (0, (!is_empty).then(|| start.clone()))
+            }
         })
     }
 
@@ -186,9 +184,8 @@ impl RegionRows<'_> {
         head: &[u8],
         each: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> bool {
-        let walk =
-            |_: &Cell, cached: &CachedRows| Some(cached.scan_ascending(b"", &[u8::MAX; 2], each));
-        self.cache.with_cached_head_and_elements(head, walk) == Some(WalkEnd::Complete)
+        let walk = |cached: CachedElements| Some(cached.scan((b"", &[u8::MAX; 2]), false, each));
+        self.cache.with_cached_elements(head, walk) == Some(WalkEnd::Complete)
     }
 
     /// Returns the first row whose key starts with `row_prefix`, or the last one if `is_descending` is set. Returns `None` if that row is not
@@ -260,10 +257,7 @@ impl RegionRows<'_> {
         let kin = RowKey::collection_prefix(&scan.from).ok_or_else(|| {
             Fault::Store("cannot determine which key a scanned row range belongs to".into())
         })?;
-        Ok(self
-            .cache
-            .get_or_load_head_row(self.store, kin)?
-            .into_shared())
+        Ok(self.get_or_load_head(kin)?.into_shared())
     }
 
     /// Reads up to `max_rows` rows or `max_bytes` bytes from the cache. If it reaches an uncached range, it advances `scan` to that
@@ -290,15 +284,8 @@ impl RegionRows<'_> {
                 lengths.push((prefix.len() + name.len(), value.len()));
                 lengths.len() < max_rows && out.len() < max_bytes
             };
-            end = self
-                .cache
-                .with_cached_head_and_elements(&scan.from[..=len], |_, cached| {
-                    Some(if scan.descends {
-                        cached.scan_descending(from, to, take)
-                    } else {
-                        cached.scan_ascending(from, to, take)
-                    })
-                });
+            let walk = |cached: CachedElements| Some(cached.scan((from, to), scan.descends, take));
+            end = self.cache.with_cached_elements(&scan.from[..=len], walk);
         });
         let split = |(key_len, value_len)| (bytes.split_to(key_len), bytes.split_to(value_len));
         let rows = lengths.into_iter().map(split).collect();
@@ -327,27 +314,6 @@ impl RegionRows<'_> {
             Err(_) => self.read_including_tombstoned(row),
         };
         rows.iter().map(read).collect()
-    }
-
-    /// Caches all elements of the key of `row` if the store keeps them together, so that reading one has cost as much. Returns
-    /// whether it does.
-    pub(super) fn cache_key_if_packed(&self, head: &Cell, row: &[u8]) -> Result<bool, Fault> {
-        let parts = head.summary().map_or(&[][..], |it| &it.parts);
-        let rows: u64 = parts.iter().map(|part| part.rows).sum();
-        // A cache that cannot keep the key would read it again for each element.
-        let is_small =
-            rows <= MAX_PACKED_ROWS.min(self.cache.capacity() / CACHE_BYTES_PER_PACKED_ROW);
-        let Some(row) = RowKey::head_of(row).filter(|row| is_small && self.store.is_packed(row))
-        else {
-            return Ok(false);
-        };
-        let all = RangeScan::new(
-            &RowKey::element(&row, Kind::Hash.tag(), b""),
-            &RowKey::key_upper_bound(&row),
-            false,
-        );
-        self.read_range_and_cache(head, &all, 2 * MAX_PACKED_ROWS as usize)
-            .map(|_| true)
     }
 
     /// Reads a range from the store and the commit queue, and caches the visible rows and some that follow them.
