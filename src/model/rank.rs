@@ -10,7 +10,7 @@ use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use super::visible::VisibleRow;
-use redynamo_causality::CellRef;
+use redynamo_causality::{CellRef, PlainCell};
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
 #[inline]
@@ -22,34 +22,47 @@ pub fn holds_element<'a>(cell: impl Into<CellRef<'a>>) -> bool {
     }
 }
 
-/// Calls `visit` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
+/// Calls `visit` with the names of the rows in `[from, to)` that hold an element, in order, until it returns `Break`. It may run while
+/// the cache is locked.
 pub fn scan_elements(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
-    visit: impl FnMut(&Bytes) -> ControlFlow<()>,
+    visit: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
     scan_elements_paged(row_source, from, to, PAGE_ROWS, visit)
 }
 
-/// Scans the rows in `[from, to)` that hold an element, reading pages of the given size.
+/// Like [`scan_elements`]. Rows that are not cached, or not plain, are read in pages of the given size.
 fn scan_elements_paged(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
     page_rows: usize,
-    mut visit: impl FnMut(&Bytes) -> ControlFlow<()>,
+    mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    let mut from = Some(from.clone());
-    while let Some(first) = from {
-        let (rows, next) = row_source.range(&first, to, page_rows)?;
-        let mut ranked = rows.iter().filter(|(_, cell)| holds_element(cell));
-        if ranked.try_for_each(|(row, _)| visit(row)).is_break() {
-            return Ok(());
+    let (mut from, mut is_done) = (Some(from.clone()), false);
+    while let Some(first) = from.filter(|_| !is_done) {
+        let mut has_taken = false;
+        from = row_source.walk_cached((&first, to), false, &mut |name, stored| {
+            let is_plain = PlainCell::read(stored).is_some();
+            (has_taken, is_done) = (has_taken || is_plain, is_plain && visit(name).is_break());
+            is_plain && !is_done
+        })?;
+        if from.is_some() && !has_taken {
+            let rows;
+            (rows, from) = row_source.range(&first, to, page_rows)?;
+            let mut ranked = rows.iter().filter(|(_, cell)| holds_element(cell));
+            is_done = ranked.any(|(row, _)| visit(&RowKey::element_of(row)).is_break());
         }
-        from = next;
     }
     Ok(())
+}
+
+/// Returns the row key for a name in the collection or index that `row` belongs to.
+pub fn row_beside(row: &[u8], name: &[u8]) -> Bytes {
+    let prefix = RowKey::collection_prefix(row).unwrap_or_default();
+    [prefix, name].concat().into()
 }
 
 /// Returns the rank of `row` by scanning the rows before it.
@@ -87,9 +100,9 @@ pub fn nth_row(
     let mut left = skipped;
     let mut found = None;
     let page = usize::try_from(skipped).map_or(PAGE_ROWS, |skipped| PAGE_ROWS.min(skipped + 1));
-    scan_elements_paged(row_source, from, to, page, |row| {
+    scan_elements_paged(row_source, from, to, page, |name| {
         if left == 0 {
-            found = Some(row.clone());
+            found = Some(row_beside(from, name));
             return ControlFlow::Break(());
         }
         left -= 1;

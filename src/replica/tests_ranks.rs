@@ -9,8 +9,8 @@ pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
         state.ranks.borrow_mut(),
     );
     let (mut there, (first, end)) = (Vec::new(), RowKey::collection_bounds(kin).unwrap());
-    let each = |row: &Bytes| {
-        there.push(row.clone());
+    let each = |name: &[u8]| {
+        there.push(rank::row_beside(kin, name));
         ControlFlow::Continue(())
     };
     rank::scan_elements(&mut row_source, &first, &end, each).unwrap();

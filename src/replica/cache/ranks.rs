@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use redynamo_base::sort::set_of;
-use redynamo_model::rank::{nth_row, scan_elements};
+use redynamo_model::rank::{nth_row, row_beside, scan_elements};
 use redynamo_model::{Fault, KeySet, RowKey, RowSource};
 
 /// The maximum number of rows in a chunk; a larger chunk is split into half-full ones. A lookup reads half a chunk on average,
@@ -389,23 +389,20 @@ fn build_chunks(
     to: &Bytes,
     max_rows: u64,
 ) -> Result<(Vec<Chunk>, Option<Bytes>), Fault> {
-    // Copy the keys: slices could keep large buffers alive.
-    let chunk = |first: &Bytes, rows| Chunk {
-        first: Bytes::copy_from_slice(first),
-        rows,
-    };
-    let mut chunks = vec![chunk(from, 0)];
+    let chunk = |first, rows| Chunk { first, rows };
+    // Copy the key: a slice could keep a large buffer alive.
+    let mut chunks = vec![chunk(Bytes::copy_from_slice(from), 0)];
     let mut left = max_rows;
     let mut rest = None;
-    scan_elements(source, from, to, |row| {
+    scan_elements(source, from, to, |name| {
         if left == 0 {
-            rest = Some(Bytes::copy_from_slice(row));
+            rest = Some(row_beside(from, name));
             return ControlFlow::Break(());
         }
         left -= 1;
         match chunks.last_mut() {
             Some(last) if last.rows < MAX_CHUNK_ROWS / 2 => last.rows += 1,
-            _ => chunks.push(chunk(row, 1)),
+            _ => chunks.push(chunk(row_beside(from, name), 1)),
         }
         ControlFlow::Continue(())
     })?;
