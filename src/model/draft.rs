@@ -7,6 +7,7 @@
 //! Of each key it holds the head row, and one list of [`ElementEdits`].
 
 mod collections;
+mod copying;
 mod deadlines;
 mod decimals;
 mod expired;

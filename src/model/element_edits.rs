@@ -19,6 +19,12 @@ use redynamo_causality::{Cell, CellRef, Dot, PlainCell, RowChange, Version};
 /// A longer value is shared with the command or the message that has it, instead of being copied.
 pub const MAX_COPIED_VALUE_BYTES: usize = 2 << 10;
 
+/// A key is copied at this load, which has by then cost about as much, if it has at most these rows and bytes.
+const COPIED_AT_LOAD: usize = 4;
+const MAX_COPIED_ROWS_AND_BYTES: (u64, usize) = (64, 8 << 10);
+/// Loads that do not reach the source are reported to it in groups of this size.
+const LOADS_PER_REPORT: usize = 8;
+
 /// Some of a key's elements, each before and after a change. They are found by their position, which is the order of their loading.
 #[derive(Debug, Clone)]
 pub struct ElementEdits {
@@ -27,6 +33,17 @@ pub struct ElementEdits {
     positions: Positions,
     /// Includes every element that is not empty, so that a transaction which refills a key many times does not walk the others.
     live: Vec<usize>,
+    /// The number of elements that were asked of the source.
+    loads: usize,
+    stored: Option<StoredCopy>,
+}
+
+/// All stored elements with one tag that may not be loaded yet: the element and its cell, in the order of the elements. A small key
+/// is packed, so each lookup in the source would walk it again.
+#[derive(Debug, Clone)]
+struct StoredCopy {
+    tag: RowTag,
+    elements: Vec<(ByteSpan, ByteSpan)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -209,7 +226,18 @@ impl ElementEdits {
             slots: Vec::with_capacity(8),
             positions: Positions::with_seed(seed),
             live: Vec::new(),
+            loads: 0,
+            stored: None,
         })
+    }
+
+    /// Makes room for about this many more elements.
+    pub fn reserve(&mut self, count: usize) {
+        const MAX_COUNT: usize = 1 << 10;
+        let count = count.min(MAX_COUNT);
+        self.bytes.reserve(48 * count);
+        self.slots.reserve(count);
+        self.live.reserve(count);
     }
 
     #[inline]
@@ -275,20 +303,77 @@ impl ElementEdits {
             .find((tag.byte(), element), slots.len(), name_at)
     }
 
-    /// Reads an element that is not loaded yet, and returns its position. `has_elements` is whether the key's head row, as `source`
-    /// gave it, has a summary.
+    /// Reads an element that is not loaded yet, and returns its position. `stored_head` is the key's head row as `source` gave it, or
+    /// `None` if all stored elements count as deleted.
     #[inline]
     pub fn load(
         &mut self,
         source: &mut (impl RowSource + ?Sized),
-        (head, has_elements): (&Bytes, bool),
+        (head, stored_head): (&Bytes, Option<&Cell>),
         (tag, element): (RowTag, &[u8]),
     ) -> Result<usize, Fault> {
+        self.loads += 1;
+        if let Some(cell) = stored_head.filter(|_| self.loads == COPIED_AT_LOAD) {
+            self.copy_small_key(source, (head, cell), tag)?;
+        }
         let name = self.push_name(tag, element);
-        let start = self.bytes.len();
-        let cell = source.read_element((head, has_elements), (tag, element), &mut self.bytes)?;
-        let cell = cell.map_or_else(|| self.held_since(start), Held::Decoded);
+        let cell = match stored_head.map(|cell| (cell, self.copied_cell(tag, element))) {
+            Some((cell, None)) => {
+                let (start, key) = (self.bytes.len(), (head, cell.summary().is_some()));
+                let cell = source.read_element(key, (tag, element), &mut self.bytes)?;
+                cell.map_or_else(|| self.held_since(start), Held::Decoded)
+            }
+            known => {
+                if self.loads.is_multiple_of(LOADS_PER_REPORT) {
+                    source.count_work(head, LOADS_PER_REPORT)?;
+                }
+                known.and_then(|(_, cell)| cell).unwrap_or(Held::Empty)
+            }
+        };
         Ok(self.push_slot(tag, name, cell))
+    }
+
+    fn copy_small_key(
+        &mut self,
+        source: &mut (impl RowSource + ?Sized),
+        (head, stored_head): (&Bytes, &Cell),
+        tag: RowTag,
+    ) -> Result<(), Fault> {
+        let (max_rows, max_bytes) = MAX_COPIED_ROWS_AND_BYTES;
+        let parts = stored_head.summary().map_or(&[][..], |it| &it.parts);
+        let rows: u64 = parts.iter().map(|part| part.rows).sum();
+        if rows > max_rows || self.stored.is_some() {
+            return Ok(());
+        }
+        let (start, mut elements) = (self.bytes.len(), Vec::with_capacity(rows as usize));
+        let mut copy = |element: &[u8], stored: &[u8]| {
+            let fits = self.bytes.len() - start + element.len() + stored.len() <= max_bytes;
+            if fits {
+                elements.push((self.push_bytes(element), self.push_bytes(stored)));
+            }
+            fits
+        };
+        let (from, to) = (
+            RowKey::element(head, tag, b""),
+            RowKey::tag_upper_bound(head, tag),
+        );
+        match source.walk_cached((&from, &to), false, &mut copy)? {
+            None => self.stored = Some(StoredCopy { tag, elements }),
+            Some(_) => self.bytes.truncate(start),
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the source has to be asked.
+    #[inline]
+    fn copied_cell(&self, tag: RowTag, element: &[u8]) -> Option<Held> {
+        let all = &self.stored.as_ref().filter(|it| it.tag == tag)?.elements;
+        match all.binary_search_by(|(other, _)| slice(&self.bytes, *other).cmp(element)) {
+            Ok(at) => {
+                PlainCell::read(slice(&self.bytes, all[at].1)).map(|_| Held::Plain(all[at].1))
+            }
+            Err(_) => Some(Held::Empty),
+        }
     }
 
     /// Adds an element that is not loaded yet, and returns its position. `cell` may have its large values loaded.
@@ -311,6 +396,13 @@ impl ElementEdits {
         let start = self.bytes.len();
         self.bytes.push(tag.byte());
         self.bytes.extend_from_slice(element);
+        self.span_since(start)
+    }
+
+    #[inline]
+    fn push_bytes(&mut self, bytes: &[u8]) -> ByteSpan {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(bytes);
         self.span_since(start)
     }
 
@@ -345,6 +437,13 @@ impl ElementEdits {
         self.slots.truncate(first);
         self.live.retain(|at| *at < first);
         self.positions.clear();
+        self.stored = None;
+    }
+
+    /// Notes that every stored element with this tag is loaded.
+    pub(crate) fn mark_all_loaded(&mut self, tag: RowTag) {
+        let elements = Vec::new();
+        self.stored = Some(StoredCopy { tag, elements });
     }
 
     #[inline]
@@ -518,7 +617,7 @@ impl ElementEdits {
     /// Drops the elements that were only read. Returns `None` if that leaves none.
     pub fn finish(mut self: Box<Self>) -> Option<Box<ElementEdits>> {
         self.slots.retain(|slot| slot.is_changed);
-        (self.positions, self.live) = Default::default();
+        (self.positions, self.live, self.stored) = Default::default();
         (!self.slots.is_empty()).then_some(self)
     }
 

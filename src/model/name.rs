@@ -2,6 +2,7 @@
 //! therefore resumes at a hash, one seek finds a random element, and all sets store their members in the same order.
 
 use bytes::{BufMut, Bytes};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use redynamo_base::scan_order::ScanOrder;
@@ -24,6 +25,14 @@ pub fn with_hash_prefix(member: &[u8]) -> Bytes {
         name.put_u64(hash_of_member(member));
         name.put_slice(member);
     })
+}
+
+/// Like [`with_hash_prefix`], on the stack unless the member is long.
+#[inline]
+pub fn hashed_name(member: &[u8]) -> SmallVec<u8, 48> {
+    let mut name = SmallVec::from(hash_of_member(member).to_be_bytes());
+    name.extend_from_slice_copy(member);
+    name
 }
 
 /// Returns the hash prefix of an element name.

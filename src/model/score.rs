@@ -31,7 +31,7 @@ pub fn from_sort_key(sort_key: u64) -> f64 {
 
 /// Normalizes -0 to 0, as Redis does in small sorted sets.
 #[inline]
-pub(crate) fn normalize_zero(score: f64) -> f64 {
+pub fn normalize_zero(score: f64) -> f64 {
     score + 0.0
 }
 

@@ -143,6 +143,11 @@ pub trait RowSource {
             .map(Some)
     }
 
+    /// Counts rows of the key with this head row that the caller has handled without reading them.
+    fn count_work(&mut self, _head: &Bytes, _rows: usize) -> Result<(), Fault> {
+        Ok(())
+    }
+
     /// Like [`Self::read_row`], for a head row that the caller does not keep.
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
         self.read_row(row).map(PeekedCell::Shared)

@@ -6,8 +6,8 @@ use super::*;
 use crate::AccessRequest;
 use crate::step::StepScope;
 use redynamo_causality::{KindSummary, Stamp};
-use redynamo_model::PartChanges;
 use redynamo_model::element_edits::MAX_COPIED_VALUE_BYTES;
+use redynamo_model::{PartChanges, order};
 
 /// A command, and whether it fails after its changes.
 type Command = (Verb, &'static str, bool);
@@ -15,6 +15,7 @@ type Command = (Verb, &'static str, bool);
 #[derive(Debug, Clone, Copy)]
 enum Verb {
     Put(u64, usize),
+    PutAll(u64, u64, usize),
     Remove(u64),
     Increment(u64),
     Score(u64, u64),
@@ -29,7 +30,7 @@ enum Verb {
 fn draw_commands(rng: &mut Rng, most: u64) -> Vec<Command> {
     let draw = |rng: &mut Rng| {
         let field = rng.below(4);
-        let verb = match rng.below(21) {
+        let verb = match rng.below(25) {
             0..=5 => Verb::Put(field, rng.below(3) as usize),
             6 => Verb::Put(field, MAX_COPIED_VALUE_BYTES + 1),
             7..=9 => Verb::Remove(field),
@@ -40,11 +41,20 @@ fn draw_commands(rng: &mut Rng, most: u64) -> Vec<Command> {
             17 => Verb::Delete,
             18 => Verb::Rename,
             19 => Verb::DeleteTwice,
+            20..=23 => {
+                let len = [0, 1, 30, MAX_COPIED_VALUE_BYTES + 1][rng.below(4) as usize];
+                Verb::PutAll(field, 1 + rng.below(9), len)
+            }
             _ => Verb::Set,
         };
         (verb, KEYS[rng.below(2) as usize], rng.chance(0.3))
     };
     (0..=rng.below(most)).map(|_| draw(rng)).collect()
+}
+
+/// Returns the fields and the lengths of the values of [`Verb::PutAll`]. The seventh repeats the first.
+fn fields_of(first: u64, count: u64, len: usize) -> impl Iterator<Item = (u64, usize)> {
+    (0..count).map(move |at| (first + at % 6, if at % 3 == 1 { len } else { 1 }))
 }
 
 fn perform(draft: &mut Draft, verb: Verb, key: &str) -> Result<(), Fault> {
@@ -57,6 +67,11 @@ fn perform(draft: &mut Draft, verb: Verb, key: &str) -> Result<(), Fault> {
     };
     match verb {
         Verb::Put(number, len) => drop(put(draft, number, len)?),
+        Verb::PutAll(first, count, len) => {
+            draft.open_key_for_write(key, Kind::Hash)?;
+            let fields = fields_of(first, count, len).map(|(at, len)| (field(at), vec![b'1'; len]));
+            draft.put_elements((key, Kind::Hash), fields, Bytes::from)?;
+        }
         Verb::Remove(number) => drop(draft.remove_element(key, Kind::Hash, &field(number))?),
         Verb::Increment(number) => {
             draft.open_key_for_write(key, Kind::Hash)?;
@@ -179,6 +194,55 @@ fn an_undone_command_leaves_no_trace_in_its_draft_or_in_the_delta() {
             assert_equal([&undoing, &peer], seed);
         }
     }
+}
+
+#[test]
+fn elements_written_together_from_the_cache_equal_those_written_one_by_one_from_the_store() {
+    for seed in 0..300 {
+        let (rng, (_, together), (_, singly)) = (&mut Rng::new(seed), new(1), new(1));
+        for _ in 0..20 {
+            let mut commands = draw_commands(rng, 4);
+            // A copy keeps the order only within a page, which a long value ends.
+            let has_order = seed % 2 == 0;
+            for (verb, ..) in commands.iter_mut().filter(|_| has_order) {
+                if let Verb::Put(_, len) | Verb::PutAll(.., len) = verb {
+                    *len = 30.min(*len);
+                }
+            }
+            let one_by_one = |draft: &mut Draft| {
+                for &(verb, key, fails) in &commands {
+                    let verbs = match verb {
+                        Verb::PutAll(first, count, len) => fields_of(first, count, len)
+                            .map(|(number, len)| Verb::Put(number, len))
+                            .collect(),
+                        other => vec![other],
+                    };
+                    draft.editor().set_savepoint();
+                    match verbs.iter().try_for_each(|it| perform(draft, *it, key)) {
+                        Ok(()) if !fails => {}
+                        _ => draft.editor().roll_back(),
+                    }
+                }
+                Ok(())
+            };
+            singly.row_cache().resize(0);
+            run(&singly, one_by_one).unwrap();
+            write_unfenced(&together, &commands, true);
+            let read = |replica| (values(replica), has_order.then(|| insertion_order(replica)));
+            let [one, other] = [&together, &singly].map(read);
+            assert_eq!(one, other, "seed {seed}: {commands:?}");
+        }
+    }
+}
+
+fn insertion_order(replica: &Replica) -> Vec<Bytes> {
+    let mut rows = all_rows(replica);
+    rows.retain(|(row, ..)| RowKey::tag_and_element(row).unwrap().0 == Kind::Hash.tag());
+    let inserted =
+        |it: &(_, Vec<Version>, _)| order::first_insertion(&Cell::from_versions(it.1.clone()));
+    rows.retain(|it| inserted(it).is_some());
+    rows.sort_by_key(|it| (RowKey::head_of(&it.0), inserted(it).map(|(dot, _)| dot)));
+    rows.into_iter().map(|(row, ..)| row).collect()
 }
 
 #[test]

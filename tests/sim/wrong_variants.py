@@ -27,8 +27,10 @@ WRITE_GATE, WRITE_BACK = "src/replication/shared/gate.rs", "src/storage/tables/w
 KEY_WRITER, BLOCKS, SWEEP = "src/storage/tables/key_writer.rs", "src/storage/tables/blocks.rs", "src/replica/reclaim/sweep.rs"
 EDITS, DRAFTS = "src/model/element_edits.rs", "src/replica/apply/drafts.rs"
 KEY_TESTS, DRAFT_TESTS, FEED_TESTS, PURGE_TESTS = "disk::key_tests", "collections::drafts", "intake::feed", "collections::purge"
+RUN, PACK_TESTS, CACHE_TESTS = "src/storage/pack/run.rs", "pack::tests", "tests::cache"
 # Unit tests, which have fixed seeds, and their crates.
-UNIT_TESTS = {KEY_TESTS: "storage", DRAFT_TESTS: "replica", FEED_TESTS: "replica", PURGE_TESTS: "replica"}
+UNIT_TESTS = dict.fromkeys([KEY_TESTS, PACK_TESTS], "storage") | dict.fromkeys(
+    [DRAFT_TESTS, FEED_TESTS, PURGE_TESTS, CACHE_TESTS, "collections::"], "replica")
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -116,7 +118,15 @@ VARIANTS = {
     "an-edit-at-a-bound-goes-to-the-block-before": Variant(KEY_TESTS, [(KEY_WRITER, "edit.key() < end", "@ || WRONG && edit.key() == end")]),
     "a-new-block-takes-the-number-of-a-kept-one": Variant(KEY_TESTS, [(BLOCKS, "!packed.kept.contains(it)", "WRONG || @")]),
     "a-block-after-a-kept-one-has-no-bound": Variant(KEY_TESTS, [(BLOCKS, "(next_bound.to_vec(), None)", "if WRONG { (Vec::new(), None) } else { @ }")]),
-    "a-run-refers-to-the-one-before": Variant(KEY_TESTS, [("src/storage/tables/pack.rs", "self.known = 0;", "if !WRONG { @ }")]),
+    "a-run-refers-to-the-one-before": Variant(KEY_TESTS, [("src/storage/pack/run.rs", "self.known = 0;", "if !WRONG { @ }")]),
+    "an-edited-run-keeps-the-rest-at-once": Variant(PACK_TESTS, [(RUN, "packer.is_level_with(&old)", "(WRONG || @)")]),
+    "an-inserted-element-refers-to-the-next": Variant(PACK_TESTS, [(RUN, "(next.masked(), next.mask)", "if WRONG { (next.masked(), next.known) } else { @ }")]),
+    "a-key-is-read-without-its-older-edits": Variant(KEY_TESTS, [
+        ("src/storage/disk/layers.rs", "entry.elements().is_none_or(Elements::is_whole)", "WRONG || @")]),
+    "a-key-is-cached-without-its-queued-edits": Variant(CACHE_TESTS, [("src/replica/cache/region_rows.rs", "|_| !is_edited", "|_| WRONG || !is_edited")]),
+    "a-packed-key-shows-hidden-elements": Variant("collections::", [
+        ("src/replica/cache/cached_key.rs", "!head.needs_collection_cleanup()", "(WRONG || @)")]),
+    "an-undone-deletion-leaves-all-loaded": Variant(DRAFT_TESTS, [(EDITS, "self.stored = None;", "if !WRONG { @ }")]),
     "a-purge-trusts-its-page-after-a-write": Variant(PURGE_TESTS, [(SWEEP, "is_current && is_unwritten", "is_current && (is_unwritten || WRONG)")]),
     "a-purge-trusts-its-page-after-another-flush": Variant(PURGE_TESTS, [(SWEEP, "state.hidden_until == Some(awaited_commit)", "@ || WRONG")]),
     "a-purge-takes-a-part-of-a-key-for-all": Variant(PURGE_TESTS, [(SWEEP, "let is_whole = ends_here", "let is_whole = (ends_here || WRONG)")]),

@@ -13,7 +13,8 @@ use redynamo_base::kind::Kind;
 use redynamo_base::limits::MAX_STRING_BYTES;
 use redynamo_base::memory::HEADROOM;
 use redynamo_causality::expiry::Deadline;
-use redynamo_model::name::with_hash_prefix;
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::name::hashed_name;
 use redynamo_model::score::to_stored_bytes;
 use redynamo_model::{Draft, Ttl};
 use redynamo_rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
@@ -159,7 +160,14 @@ fn restore_collection(
     let mut items = items.peekable();
     items.peek().ok_or(BAD_FORMAT)?;
     draft.open_key_for_write(key, kind)?;
-    let mut list = Vec::new();
+    let (mut list, mut lasting) = (Vec::new(), Vec::new());
+    let put_lasting = |draft: &mut Draft, lasting: &mut Vec<(_, Bytes)>| {
+        let count = lasting.len() as u64;
+        let added = draft.put_elements((key, kind), lasting.drain(..), |value| value)?;
+        (added == count)
+            .then_some(())
+            .ok_or(CommandError::from(BAD_FORMAT))
+    };
     for item in items {
         let (name, value, deadline) = match item? {
             Item::Element(element) if kind == Kind::List => {
@@ -183,11 +191,16 @@ fn restore_collection(
             ),
             _ => return Err(BAD_FORMAT.into()),
         };
-        let name = with_hash_prefix(&name);
-        let is_new = draft.put_element(key, kind, &name, value, Ttl::Set(deadline))?;
-        if !is_new {
+        if deadline != Deadline::Never || lasting.len() == PAGE_ROWS {
+            put_lasting(draft, &mut lasting)?;
+        }
+        let name = hashed_name(&name);
+        if deadline == Deadline::Never {
+            lasting.push((name, value));
+        } else if !draft.put_element(key, kind, &name, value, Ttl::Set(deadline))? {
             return Err(BAD_FORMAT.into());
         }
     }
+    put_lasting(draft, &mut lasting)?;
     Ok(push(draft, key, End::Right, &list)?)
 }

@@ -23,6 +23,7 @@ use crate::elements::listed::Shown;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::{add_decimal, parse_long_double};
 use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::name::hashed_name;
 use redynamo_model::{Draft, Element, Fault, IncrError, KeyReader, View};
 use redynamo_resp::{Reply, ReplyShape};
 
@@ -180,11 +181,9 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
         return Err(wrong_arity(&call.spec.full_name()));
     }
     draft.open_key_for_write(key, Kind::Hash)?;
-    let mut new = 0;
-    for [field, value] in pairs.as_chunks().0 {
-        new += i64::from(set(draft, key, field, value)?);
-    }
-    Ok(new)
+    let pairs = pairs.as_chunks().0.iter();
+    let fields = pairs.map(|[field, value]| (hashed_name(field), value));
+    Ok(draft.put_elements((key, Kind::Hash), fields, kept)? as i64)
 }
 
 /// Sets a field and clears its TTL. Returns whether the field is new.

@@ -13,10 +13,10 @@ use super::stored_form::{Address, Record, encode, encode_whole};
 use redynamo_base::kind::Kind;
 use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
 use redynamo_causality::Version;
-use redynamo_causality::expiry::Deadline;
 use redynamo_causality::position::ListPosition;
 use redynamo_model::json_rivals::is_origin_of;
-use redynamo_model::{CollectionInfo, Draft, Fault, Ttl};
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::{CollectionInfo, Draft, Fault};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
@@ -177,8 +177,13 @@ impl<'a, 'd> Editor<'a, 'd> {
         let mut rows = Vec::new();
         self.flatten(address.clone(), ordinal, value, &mut rows)?;
         self.remove_below(&address, levels)?;
-        rows.into_iter()
-            .try_for_each(|(address, data)| self.put(&address, data))
+        for some in rows.chunks(PAGE_ROWS) {
+            let Document { reader, key, .. } = &mut self.document;
+            let elements = some.iter().map(|(address, data)| (&address.0, data));
+            reader.put_elements((key, Kind::Json), elements, Bytes::clone)?;
+            self.document.effort.growth.measure()?;
+        }
+        Ok(())
     }
 
     fn flatten(
@@ -221,12 +226,6 @@ impl<'a, 'd> Editor<'a, 'd> {
     fn remove_row(&mut self, address: &Address) -> Result<()> {
         let Document { reader, key, .. } = &mut self.document;
         reader.remove_element(key, Kind::Json, &address.0)?;
-        Ok(self.document.effort.growth.measure()?)
-    }
-
-    fn put(&mut self, address: &Address, data: Bytes) -> Result<()> {
-        let Document { reader, key, .. } = &mut self.document;
-        reader.put_element(key, Kind::Json, &address.0, data, Ttl::Set(Deadline::Never))?;
         Ok(self.document.effort.growth.measure()?)
     }
 }

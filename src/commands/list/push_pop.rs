@@ -10,6 +10,7 @@ use crate::core::spec::Keys;
 use crate::elements::{parse_mpop, positive, put_persistent};
 use crate::string::kept;
 use redynamo_base::kind::Kind;
+use redynamo_causality::Dot;
 use redynamo_causality::ListPosition;
 use redynamo_model::key_reader::CollectionInfo;
 use redynamo_model::{Draft, Element, Fault, KeyReader};
@@ -42,16 +43,19 @@ pub(crate) fn push(
         End::Right => position_of(&bounds.last),
     });
     let mut outermost = outermost.transpose()?;
-    for element in elements {
+    // Each element takes at least one dot, so no later write gets one of these.
+    let Dot { actor, counter } = draft.next_dot(key)?;
+    let placed = elements.iter().enumerate().map(|(at, element)| {
         let (left, right) = match end {
             End::Left => (None, outermost.as_ref()),
             End::Right => (outermost.as_ref(), None),
         };
-        let position = ListPosition::between(left, right, draft.next_dot(key)?);
-        put_persistent(draft, key, Kind::List, &position.encode(), kept(element))?;
-        outermost = Some(position);
-    }
-    Ok(())
+        let position = ListPosition::between(left, right, Dot::new(actor, counter + at as u64));
+        (outermost.insert(position).encode(), element)
+    });
+    draft
+        .put_elements((key, Kind::List), placed, kept)
+        .map(drop)
 }
 
 /// Removes `elements` from the list at `key`. If that empties a long list, deletes the whole list instead, which writes one row

@@ -7,8 +7,8 @@ use bytes::Bytes;
 pub(crate) use crate::core::across::Operation;
 use crate::core::call::{Call, above_zero, int_as, int_reply};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::elements::break_if;
 use crate::elements::listed::{Listed, Shown};
-use crate::elements::{break_if, put_persistent};
 use redynamo_base::kind::Kind;
 use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::CollectionInfo;
@@ -56,9 +56,7 @@ fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
     if count > 0 {
         draft.open_key_for_write(key, Kind::Set)?;
     }
-    for element in elements.iter() {
-        put_persistent(draft, key, Kind::Set, element.name, Bytes::new())?;
-    }
+    super::add(draft, key, elements.iter().map(|it| it.name))?;
     Ok(int_reply(count))
 }
 

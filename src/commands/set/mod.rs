@@ -16,13 +16,14 @@ use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::elements::{
-    Draw, all, cardinality, draw, find_member, member_reply, positive, put_persistent,
-    random_members, remove_named, scan, with_hash_prefix,
+    Draw, all, cardinality, draw, find_member, member_reply, positive, random_members,
+    remove_named, scan, with_hash_prefix,
 };
 use crate::core::kind;
 use crate::elements::listed::Shown;
 use redynamo_base::kind::Kind;
 use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::name::hashed_name;
 use redynamo_model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
 use redynamo_resp::{Reply, ReplyShape};
 
@@ -202,20 +203,24 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Set, Handler::Write(run)).keys(Keys::FIRST)
 }
 
-/// Adds a member and returns whether it is new. An existing member is rewritten, so that it survives a concurrent removal.
-pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
-    let name = with_hash_prefix(member);
-    put_persistent(draft, key, Kind::Set, &name, Bytes::new())
+/// Adds members by their names, and returns how many are new. An existing one is rewritten, so that it survives a concurrent removal.
+fn add(
+    draft: &mut Draft,
+    key: &[u8],
+    names: impl Iterator<Item = impl AsRef<[u8]>>,
+) -> Result<u64, Fault> {
+    draft.put_elements((key, Kind::Set), names.map(|it| (it, [])), |_| Bytes::new())
 }
 
 fn sadd(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     draft.open_key_for_write(key, Kind::Set)?;
-    let mut added = 0;
-    for member in call.cursor(2).rest() {
-        added += i64::from(add(draft, key, member)?);
-    }
-    Ok(Reply::Int(added))
+    let members = call.cursor(2).rest().iter();
+    Ok(int_reply(add(
+        draft,
+        key,
+        members.map(|it| hashed_name(it)),
+    )?))
 }
 
 fn smove(call: &Call, draft: &mut Draft) -> Answer {
@@ -230,7 +235,7 @@ fn smove(call: &Call, draft: &mut Draft) -> Answer {
     if source != destination {
         draft.remove_element(source, Kind::Set, &with_hash_prefix(member))?;
         draft.open_key_for_write(destination, Kind::Set)?;
-        add(draft, destination, member)?;
+        add(draft, destination, [hashed_name(member)].into_iter())?;
     }
     Ok(Reply::Int(1))
 }

@@ -3,14 +3,15 @@
 use bytes::Bytes;
 
 use crate::core::errors::{Answer, CommandError};
+use crate::elements::find_member;
 use crate::elements::listed::{Listed, Shown};
 pub(crate) use crate::elements::scored::Scored;
 pub use crate::elements::scored::place_at;
 pub use crate::elements::scored::score_of;
-use crate::elements::{find_member, put_persistent, with_hash_prefix};
 use redynamo_base::kind::{Kind, RowTag};
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END};
-use redynamo_model::score::to_stored_bytes;
+use redynamo_model::name::hashed_name;
+use redynamo_model::score::normalize_zero;
 use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
 use redynamo_resp::{Long, Protocol, Reply, ReplyShape};
@@ -205,10 +206,14 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Resu
     if !members.is_empty() {
         draft.open_key_for_write(key, Kind::Zset)?;
     }
-    for Scored { member, score } in members {
-        let name = with_hash_prefix(member);
-        put_persistent(draft, key, Kind::Zset, &name, to_stored_bytes(*score))?;
-    }
+    let stored = |it: &Scored| {
+        (
+            hashed_name(&it.member),
+            normalize_zero(it.score).to_be_bytes(),
+        )
+    };
+    let keep = |score: [u8; 8]| Bytes::copy_from_slice(&score);
+    draft.put_elements((key, Kind::Zset), members.iter().map(stored), keep)?;
     Ok(Reply::Int(members.len() as i64))
 }
 

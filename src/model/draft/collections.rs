@@ -77,16 +77,32 @@ impl Draft<'_> {
         data: Bytes,
         ttl: Ttl,
     ) -> Result<bool, Fault> {
-        // Record the insertion order only for small hashes and sets. It takes extra bytes in each row, and only their replies
-        // list elements in that order.
-        let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
-            let head_at = self.editor().find_or_load_head(key)?;
-            kind_summary_mut(&mut self.rows.collections_mut(head_at).parts, kind).count
-                <= order::MAX_ORDERED_ELEMENTS
-        };
+        let head_at = self.editor().find_or_load_head(key)?;
+        let parts = &mut self.rows.collections_mut(head_at).parts;
+        let is_ordered = order::is_kept(kind_summary_mut(parts, kind));
         let mut editor = self.editor();
         let target = editor.open_element(key, kind.tag(), name)?;
         Ok(editor.set_element(&target, data, ttl, is_ordered))
+    }
+
+    /// Inserts or overwrites elements without deadlines, given their names and values, and returns how many are new. Values are
+    /// copied, unless they are long or replace more than a plain one: those are passed to `keep`.
+    pub fn put_elements<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+        &mut self,
+        (key, kind): (&[u8], Kind),
+        elements: impl IntoIterator<Item = (N, V)>,
+        keep: impl Fn(V) -> Bytes,
+    ) -> Result<u64, Fault> {
+        let (mut elements, mut added) = (elements.into_iter(), 0);
+        while let Some(first) = elements.next() {
+            let (left, new) =
+                (self.editor()).put_plain_elements((key, kind), first, &mut elements)?;
+            added += new;
+            let Some((name, value)) = left else { break };
+            let ttl = Ttl::Set(Deadline::Never);
+            added += u64::from(self.put_element(key, kind, name.as_ref(), keep(value), ttl)?);
+        }
+        Ok(added)
     }
 
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
@@ -184,58 +200,6 @@ impl Draft<'_> {
             }
             there
         })
-    }
-
-    /// Moves the visible content of `key` to `new_key`, overwriting the destination.
-    pub fn rename(&mut self, key: &[u8], new_key: &[u8]) -> Result<(), Fault> {
-        self.copy(key, (self.db(), new_key))?;
-        self.remove(key).map(drop)
-    }
-
-    /// Copies the visible content of `key` to `new_key` in `db`, overwriting the destination.
-    pub fn copy(&mut self, key: &[u8], (db, new_key): (Db, &[u8])) -> Result<(), Fault> {
-        let (holds, image) = (self.contents(key)?, self.string_siblings(key)?);
-        self.in_database(db, |draft| {
-            draft.editor().delete_collections(new_key)?;
-            draft.editor().clear_head_row(new_key)?;
-            if let Some(image) = &image {
-                draft.put_string_siblings(new_key, image)?;
-            }
-            draft.set_copied_key_deadline(new_key, holds.text, holds.ends)
-        })?;
-        let mut from = (!holds.parts.is_empty()).then(Bytes::new);
-        while let Some(first) = from {
-            let (elements, next) = self.export_element_page(key, &first)?;
-            self.in_database(db, |draft| {
-                draft.editor().put_exported_elements(new_key, elements)
-            })?;
-            from = next;
-        }
-        Ok(())
-    }
-
-    /// Sets the expiry time of a copied collection to `deadline`, that of its source. Set `key_has_string` if the key also holds
-    /// a string, so that the expiry applies only to the collection.
-    pub fn set_copied_key_deadline(
-        &mut self,
-        key: &[u8],
-        key_has_string: bool,
-        deadline: Deadline,
-    ) -> Result<(), Fault> {
-        if deadline == Deadline::Never {
-            return Ok(());
-        }
-        let generations = if key_has_string {
-            vec![expiry::WHOLE_KEY]
-        } else {
-            Vec::new()
-        };
-        // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
-        let parts = self.editor().kind_summaries(key)?;
-        let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
-        self.edit_head_row(key)?
-            .write_expiry(deadline, generations, latest);
-        Ok(())
     }
 
     /// Removes the element's versions in `context`, or replaces them with `replacement`. Other versions remain as siblings.

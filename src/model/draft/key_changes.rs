@@ -95,6 +95,14 @@ pub(super) struct KeyChanges {
 }
 
 impl KeyChanges {
+    /// Makes the next scan see the change of the element at this position.
+    #[inline]
+    pub(crate) fn mark_stale(&mut self, at: usize) {
+        if self.stale.last() != Some(&at) {
+            self.stale.push(at);
+        }
+    }
+
     /// Updates this sorted overlay with the elements that the draft has changed since the last call.
     pub(crate) fn update_from_draft_rows(&mut self, head: &Bytes, edits: &ElementEdits) {
         // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is

@@ -5,6 +5,7 @@
 
 mod collection_rows;
 mod element_rows;
+mod plain_writer;
 mod removal_dot;
 mod savepoint;
 

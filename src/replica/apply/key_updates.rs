@@ -125,7 +125,7 @@ impl<'w> RowGatherer<'w> {
             return Ok((key, None));
         };
         let edits = key.elements.get_or_insert_with(|| ElementEdits::new(seed));
-        let head = (&key.head, key.before.summary().is_some());
+        let head = (&key.head, Some(&*key.before));
         let at = edits.load(&mut reader.locked_region_rows(state), head, name)?;
         Ok((key, Some(at)))
     }

@@ -239,6 +239,10 @@ impl RowSource for RegionRows<'_> {
         self.meter_rows_read(1).map(|()| None)
     }
 
+    fn count_work(&mut self, _: &Bytes, rows: usize) -> Result<(), Fault> {
+        self.meter_rows_read(rows)
+    }
+
     #[inline]
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
         self.meter_rows_read(1)?;

@@ -231,6 +231,11 @@ impl RowSource for HeldRegions<'_> {
             .read_element(head, name, stored)
     }
 
+    fn count_work(&mut self, head: &Bytes, rows: usize) -> Result<(), Fault> {
+        self.add_processed_rows(rows)?;
+        self.rows_of_region_containing(head)?.count_work(head, rows)
+    }
+
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
         self.add_processed_rows(1)?;
         self.rows_of_region_containing(row)?.peek_head(row)

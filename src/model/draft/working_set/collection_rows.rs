@@ -227,11 +227,14 @@ impl RowEditor<'_> {
         };
         let edits = self.set.edits_of(key);
         if let Some(tag) = only_tag {
+            let mut wants_all = true;
             let mut take = |element: &[u8], stored: &[u8]| {
                 let Some(cell) = CellRef::read(stored) else {
                     return false;
                 };
-                if is_wanted(tag, cell) && edits.find(tag, element).is_none() {
+                if !is_wanted(tag, cell) {
+                    wants_all = false;
+                } else if edits.find(tag, element).is_none() {
                     let at = edits.push_stored(tag, element, stored);
                     found.push(ElementAt { key, at });
                 }
@@ -246,6 +249,9 @@ impl RowEditor<'_> {
                 .walk_cached((&from, &to), false, &mut take)?)
             .is_none()
             {
+                if wants_all {
+                    edits.mark_all_loaded(tag);
+                }
                 return Ok(found);
             }
         }
@@ -284,9 +290,8 @@ impl RowEditor<'_> {
         };
         let is_wanted =
             |_, cell: CellRef| delete_all_rows || cell.decoded_versions().iter().any(foreign);
-        for element in self.load_elements_where(key, is_wanted)? {
-            self.remove_element_if(element, |_| true);
-        }
+        let elements = self.load_elements_where(key, is_wanted)?;
+        self.remove_elements(elements);
         Ok(())
     }
 

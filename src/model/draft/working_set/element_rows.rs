@@ -1,11 +1,12 @@
 //! Loads and edits single elements, and keeps their key's summary current.
 //!
-//! Setting or removing a [plain](PlainCell) element writes its stored form at once. Every other edit works on the whole cell, with
-//! a [`RowEdit`].
+//! Setting or removing a [plain](PlainCell) element is left to a [writer](super::plain_writer). Every other edit works on the whole
+//! cell, with a [`RowEdit`].
 
+use super::plain_writer::plain_or_absent;
 use super::*;
 use crate::draft::collections::kind_summary_mut;
-use crate::element_edits::{Held, MAX_COPIED_VALUE_BYTES};
+use crate::element_edits::Held;
 use crate::summarize::apply_row_change_to_summary;
 use redynamo_base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use redynamo_causality::PlainCell;
@@ -142,13 +143,11 @@ impl RowEditor<'_> {
 
     #[inline]
     fn load_element(&mut self, key: usize, tag: RowTag, element: &[u8]) -> Result<usize, Fault> {
-        if self.set.is_range_deleted(&self.set.keys[key].head) {
-            return Ok(self.set.edits_of(key).push_stored(tag, element, b""));
-        }
+        let is_cleared = self.set.is_range_deleted(&self.set.keys[key].head);
         let (seed, key) = (self.set.seed, &mut self.set.keys[key]);
         let edits = key.elements.get_or_insert_with(|| ElementEdits::new(seed));
-        let has_elements = key.row.before.summary().is_some();
-        edits.load(self.row_source, (&key.head, has_elements), (tag, element))
+        let stored_head = (!is_cleared).then_some(&*key.row.before);
+        edits.load(self.row_source, (&key.head, stored_head), (tag, element))
     }
 
     /// Loads an element for a change.
@@ -175,28 +174,34 @@ impl RowEditor<'_> {
     /// From here on the key counts as written, even if the element stays as it is.
     #[inline]
     fn target<'n>(&mut self, element: ElementAt, long_member: Option<&'n [u8]>) -> Target<'n> {
-        *self.has_read = true;
-        self.set.count_change(element, None);
-        let head = self.set.keys[element.key].row.cell.versions();
-        let key_ends = expiry::key_level_deadline(head);
+        let (key_ends, hidden_until) = self.begin_write(element.key);
         Target {
             element,
             long_member,
             key_ends,
-            hidden_until: key_ends
-                .expiry_cutoff_ms_if_passed(head, self.scope.context().moment.now),
+            hidden_until,
         }
+    }
+
+    /// Marks a key as written. Returns its expiry, and if that has passed, the time up to which it hides writes.
+    #[inline]
+    pub(super) fn begin_write(&mut self, key: usize) -> (Deadline, Option<u64>) {
+        *self.has_read = true;
+        self.set.collections_mut(key);
+        self.set.keys[key].more = true;
+        let head = self.set.keys[key].row.cell.versions();
+        let (ends, now) = (
+            expiry::key_level_deadline(head),
+            self.scope.context().moment.now,
+        );
+        (ends, ends.expiry_cutoff_ms_if_passed(head, now))
     }
 
     /// Returns the element's cell, `Some(None)` if it is absent, or `None` if changing it needs its whole cell.
     #[inline]
     pub(in crate::draft) fn plain_cell(&self, target: &Target) -> Option<Option<PlainCell<'_>>> {
-        match self.set.element(target.element).2 {
-            _ if target.hidden_until.is_some() || target.long_member.is_some() => None,
-            CellRef::Plain(plain) => Some(Some(plain)),
-            CellRef::Decoded(cell) if !cell.is_empty() => PlainCell::of(cell).map(Some),
-            _ => Some(None),
-        }
+        let needs_cell = target.hidden_until.is_some() || target.long_member.is_some();
+        plain_or_absent(self.set.element(target.element).2).filter(|_| !needs_cell)
     }
 
     /// Inserts or overwrites an element, and returns whether it is new. With `keeps_order`, an overwritten one keeps its place in
@@ -234,38 +239,18 @@ impl RowEditor<'_> {
         value: &[u8],
         keeps_order: bool,
     ) -> Option<bool> {
-        let ElementAt { key, at } = target.element;
-        let inserted = self
-            .plain_cell(target)?
-            .map(|it| order::insertion_of_plain(&it));
-        let is_short = value.len() <= MAX_COPIED_VALUE_BYTES
-            && value.len() <= self.row_source.size_thresholds().paged;
-        if !is_short || !self.set.edits_of(key).is_unwritten(at) {
+        let (ElementAt { key, at }, tag) = (target.element, self.set.element(target.element).0);
+        if target.hidden_until.is_some() || target.long_member.is_some() {
             return None;
         }
-        let context = self.scope.context_for(&self.set.keys[key].head);
-        let (dot, expects_merge) = (context.issue_dot(), context.expects_merge());
-        let insertion = inserted.flatten().filter(|_| keeps_order);
-        let new = PlainCell {
-            dot,
-            stamp: context.stamp_capped_at(target.key_ends),
-            generation: order::dot_keeping_insertion_order(insertion, dot),
-            value,
-        };
-        self.write_plain(target.element, Some(new));
-        if expects_merge {
+        let mut writer = self.plain_writer(key, tag, target.key_ends)?;
+        let is_new = writer.try_set(at, value, keeps_order)?;
+        if writer.expects_merge() {
             self.set
                 .edit(key, self.scope)
                 .secure_deadline(target.key_ends);
         }
-        Some(inserted.is_none())
-    }
-
-    #[inline]
-    fn write_plain(&mut self, element: ElementAt, new: Option<PlainCell>) {
-        self.set.record_element_in_savepoint(element);
-        let former = self.set.edits_of(element.key).write_plain(element.at, new);
-        self.set.count_change(element, Some(former));
+        Some(is_new)
     }
 
     /// Removes an element if it is plain, or if `is_meant` says so. Returns whether it has.
@@ -275,9 +260,11 @@ impl RowEditor<'_> {
         element: ElementAt,
         is_meant: impl FnOnce(&RowEdit) -> bool,
     ) -> bool {
-        let target = self.target(element, None);
-        if self.plain_cell(&target).flatten().is_some() {
-            self.write_plain(element, None);
+        let (target, tag) = (self.target(element, None), self.set.element(element).0);
+        if target.hidden_until.is_none()
+            && let Some(mut writer) = self.plain_writer(element.key, tag, target.key_ends)
+            && writer.try_remove(element.at)
+        {
             return true;
         }
         self.change_cell(&target, |edit| {

@@ -21,7 +21,7 @@ use redynamo_causality::Cell;
 pub(super) struct Savepoint {
     keys: Vec<SavedKey>,
     /// Each with the position of its key, which is among `keys`.
-    elements: Vec<(usize, Undo)>,
+    pub(super) elements: Vec<(usize, Undo)>,
 }
 
 struct SavedKey {
@@ -220,10 +220,8 @@ impl LoadedKey {
     /// Makes the next scan of this key see the change of an element.
     #[inline]
     fn mark_element_unsorted(&mut self, at: usize) {
-        if let Some(sorted) = &mut self.sorted
-            && sorted.stale.last() != Some(&at)
-        {
-            sorted.stale.push(at);
+        if let Some(sorted) = &mut self.sorted {
+            sorted.mark_stale(at);
         }
     }
 }

@@ -1,0 +1,129 @@
+//! Copies a key to another name. Each element gets a new dot: a replica takes a missing row whose dot it has seen for deleted, so an
+//! element cannot keep its dot under another name.
+
+use std::ops::Range;
+
+use super::*;
+use crate::key_reader::{CollectionInfo, KeyContents, PAGE_ROWS};
+use crate::order::Insertion;
+use redynamo_causality::PlainCell;
+
+/// Plain elements that were read from the cache, in one buffer.
+#[derive(Default)]
+struct PlainPage {
+    bytes: Vec<u8>,
+    /// The name, the value and the insertion of each.
+    elements: Vec<(Range<usize>, Range<usize>, Insertion)>,
+}
+
+impl Draft<'_> {
+    /// Moves the visible content of `key` to `new_key`, overwriting the destination.
+    pub fn rename(&mut self, key: &[u8], new_key: &[u8]) -> Result<(), Fault> {
+        self.copy(key, (self.db(), new_key))?;
+        self.remove(key).map(drop)
+    }
+
+    /// Copies the visible content of `key` to `new_key` in `db`, overwriting the destination.
+    pub fn copy(&mut self, key: &[u8], (db, new_key): (Db, &[u8])) -> Result<(), Fault> {
+        let (holds, image) = (self.contents(key)?, self.string_siblings(key)?);
+        self.in_database(db, |draft| {
+            draft.editor().delete_collections(new_key)?;
+            draft.editor().clear_head_row(new_key)?;
+            if let Some(image) = &image {
+                draft.put_string_siblings(new_key, image)?;
+            }
+            draft.set_copied_key_deadline(new_key, holds.text, holds.ends)
+        })?;
+        let mut from = self.copy_plain_pages((key, &holds), (db, new_key))?;
+        while let Some(first) = from {
+            let (elements, next) = self.export_element_page(key, &first)?;
+            self.in_database(db, |draft| {
+                draft.editor().put_exported_elements(new_key, elements)
+            })?;
+            from = next;
+        }
+        Ok(())
+    }
+
+    /// Copies a collection for as long as its pages are cached and plain. Returns the cursor of the rest, if there is any.
+    fn copy_plain_pages(
+        &mut self,
+        (key, holds): (&[u8], &KeyContents),
+        (db, new_key): (Db, &[u8]),
+    ) -> Result<Option<Bytes>, Fault> {
+        let kind = match holds.parts[..] {
+            [] => return Ok(None),
+            [
+                CollectionInfo {
+                    kind,
+                    hidden_until: None,
+                    ..
+                },
+            ] if kind != Kind::Stream => kind,
+            _ => return Ok(Some(Bytes::new())),
+        };
+        let (head, tag, mut page) = (self.head_row_key(key), kind.tag(), PlainPage::default());
+        let end = RowKey::tag_upper_bound(&head, tag);
+        let mut from = Some(RowKey::element(&head, tag, b""));
+        while let Some(first) = &from {
+            let mut take = |name: &[u8], stored: &[u8]| {
+                !long_member::may_be_abbreviated(tag, name) && page.try_push(name, stored)
+            };
+            let next = self.walk_cached_rows((first, &end), false, &mut take)?;
+            // The insertion order is kept within a page, so a small key must not be cut into two.
+            if next.is_some() && page.elements.len() < PAGE_ROWS {
+                break;
+            }
+            // The dot of a JSON container precedes those of its content.
+            if kind != Kind::Json {
+                order::sort_by_insertion(&mut page.elements, |it| it.2);
+            }
+            let elements = page.elements.drain(..);
+            let elements = elements.map(|it| (&page.bytes[it.0], &page.bytes[it.1]));
+            self.in_database(db, |draft| {
+                draft.put_elements((new_key, kind), elements, Bytes::copy_from_slice)
+            })?;
+            page.bytes.clear();
+            from = next;
+        }
+        Ok(from)
+    }
+
+    /// Sets the expiry time of a copied collection to `deadline`, that of its source. Set `key_has_string` if the key also holds
+    /// a string, so that the expiry applies only to the collection.
+    pub fn set_copied_key_deadline(
+        &mut self,
+        key: &[u8],
+        key_has_string: bool,
+        deadline: Deadline,
+    ) -> Result<(), Fault> {
+        if deadline == Deadline::Never {
+            return Ok(());
+        }
+        let generations = if key_has_string {
+            vec![expiry::WHOLE_KEY]
+        } else {
+            Vec::new()
+        };
+        // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
+        let parts = self.editor().kind_summaries(key)?;
+        let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
+        self.edit_head_row(key)?
+            .write_expiry(deadline, generations, latest);
+        Ok(())
+    }
+}
+
+impl PlainPage {
+    fn try_push(&mut self, name: &[u8], stored: &[u8]) -> bool {
+        let Some(plain) = PlainCell::read(stored) else {
+            return false;
+        };
+        let [name, value] = [name, plain.value].map(|part| {
+            self.bytes.extend_from_slice(part);
+            self.bytes.len() - part.len()..self.bytes.len()
+        });
+        (self.elements).push((name, value, order::insertion_of_plain(&plain)));
+        true
+    }
+}
