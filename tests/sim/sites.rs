@@ -415,7 +415,10 @@ impl Linked {
             for world in [one, other] {
                 check::converged(world).and_then(|()| check::sound(world))?;
                 if check::ends_within(world, Duration::from_secs(60))? {
-                    return Err("expired keys stay".to_owned());
+                    return Err(format!(
+                        "expired keys stay:{}",
+                        check::first_deadlines(world)?
+                    ));
                 }
             }
             check::sites_are_equal(one, other)

@@ -16,6 +16,7 @@ use redynamo_base::kind::RowRole;
 use redynamo_causality::{Cell, Clock};
 use redynamo_model::ReadText;
 use redynamo_model::RowKey;
+use redynamo_model::key_reader::earliest_deadline;
 use redynamo_node::Node;
 use redynamo_replica::load_paged_values;
 use redynamo_replica::{KeyCounts, Replica};
@@ -322,6 +323,31 @@ pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     Ok(regions(world)?
         .iter()
         .any(|(region, owners)| owners.iter().any(|owner| ends(*region, owner))))
+}
+
+/// Describes each owner's first deadline within a minute, and its keys, for the message of a failure.
+pub fn first_deadlines(world: &World) -> Result<String, String> {
+    let mut text = String::new();
+    for (region, owners) in regions(world)? {
+        for owner in owners {
+            let (replica, now) = (owner.replica(), owner.executor.env().now_ms());
+            let first = replica.key_counts(region).next_deadline;
+            if (1..=now + 60_000).contains(&first) {
+                text += &format!(
+                    "\n{region} on {}: {first} at {now}",
+                    owner.executor.view().load().me
+                );
+                let describe = |key: &[u8], head: &Cell| {
+                    if earliest_deadline(head, 0) == Some(first) {
+                        text += &format!(", {}: {head:?}", key.escape_ascii());
+                    }
+                };
+                let read = replica.reader().for_each_head_row(region, describe);
+                read.map_err(|fault| fault.to_string())?;
+            }
+        }
+    }
+    Ok(text)
 }
 
 /// Checks that `SCAN` and `DBSIZE` on every node match the number of stored keys.
