@@ -99,11 +99,12 @@ def measure(server: nodes.Server, operation: str, size: int) -> float | nodes.Fa
         if "DUMPED" in operation:
             client.send("DUMP set")
             dumped = client.replies.read(int(client.line()[1:]) + 2)[:-2]
+        floats = json.dumps([at / 997 - 3 for at in range(size)])
         await_rest(server)
 
         def commands(number: int) -> Iterator[Words]:
             for line in operation.replace("#", str(number)).replace("~", str(size // 2)).split(" ; "):
-                yield [dumped if it == "DUMPED" else it for it in line.split()]
+                yield [{"DUMPED": dumped, "FLOATS": floats}.get(it, it) for it in line.split()]
 
         began = time.monotonic()
         for reply in client.pipeline(list(commands(1))):
