@@ -37,24 +37,24 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ("INCR visits", [10, 117, 1, 74, 1, 5]),
     (
         "MULTI\nHSET login:# a 1 b 2 c 3\nEXPIRE login:# 600\nSADD team #\nEXEC",
-        [57, 450, 1, 320, 6, 14],
+        [50, 397, 1, 230, 6, 14],
     ),
     (
         "HGETALL login:#\nEXPIRE login:# 600",
-        [16, 189, 1, 182, 1, 11],
+        [20, 189, 1, 315, 1, 11],
     ),
     (
         "ZINCRBY scores 1 player\nZREVRANK scores player",
-        [26, 284, 1, 582, 3, 18],
+        [26, 248, 1, 582, 3, 17],
     ),
     (
         "RPUSH ready #\nLMOVE ready busy LEFT RIGHT\nLREM busy 1 #",
-        [89, 321, 1, 485, 4, 30],
+        [89, 321, 1, 695, 4, 30],
     ),
     (
         "EVAL redis.call('RPUSH',KEYS[1],ARGV[1]);redis.call('LMOVE',KEYS[1],KEYS[2],'LEFT','RIGHT');\
          redis.call('LREM',KEYS[2],1,ARGV[1]) 2 ready busy #",
-        [91, 202, 1, 263, 0, 15],
+        [91, 172, 1, 263, 0, 15],
     ),
     ("EVAL return(1) 0", [19, 0, 0, 0, 0, 0]),
     // A command's arguments, a collection as its reply, and the libraries.
@@ -64,7 +64,7 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ),
     (
         "EVAL return(redis.call('HGETALL',KEYS[1])) 1 login:#",
-        [39, 0, 0, 93, 0, 6],
+        [39, 0, 0, 160, 0, 6],
     ),
     (
         "EVAL return(cjson.encode(cmsgpack.unpack(cmsgpack.pack(cjson.decode(ARGV[1]))))) 0 {\"a\":[1,2,3],\"b\":\"#\"}",
@@ -84,22 +84,22 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ),
     (
         "JSON.SET user:# $ {\"a\":[1,2,3],\"b\":\"c\"}\nJSON.GET user:#",
-        [69, 424, 1, 833, 7, 21],
+        [69, 312, 1, 833, 7, 21],
     ),
     (
         "JSON.SET row:# $ [1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16]",
-        [68, 971, 1, 1004, 18, 21],
+        [63, 508, 1, 560, 18, 21],
     ),
     ("JSON.GET row:1000", [3, 0, 0, 38, 0, 6]),
-    ("BF.ADD seen #", [54, 526, 1, 864, 3, 16]),
+    ("BF.ADD seen #", [54, 486, 1, 864, 3, 16]),
     // These come last, because the flushes that they cause would outlast all samples of a small command.
     (
         "JSON.SET embedding:# $ [~0.5]",
-        [1912, 45179, 2, 19018, 770, 773],
+        [1649, 45124, 2, 19018, 770, 773],
     ),
     (
         "JSON.SET wide:# $ [~~0.5]",
-        [3740, 90629, 2, 38188, 1537, 1541],
+        [3229, 90522, 2, 38188, 1537, 1541],
     ),
 ];
 
