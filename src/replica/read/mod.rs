@@ -22,7 +22,7 @@ use redynamo_base::id::Region;
 use redynamo_causality::{Cell, Clock};
 use redynamo_model::{Fault, KeySet, RowKey, RowSource};
 use redynamo_ring::partition::Partitions;
-use redynamo_storage::{Committer, Space, Store};
+use redynamo_storage::{Committer, Space, Store, StoredKey};
 
 /// Read-only access to a replica's rows.
 pub struct RowReader<'a> {
@@ -84,8 +84,14 @@ impl<'a> RowReader<'a> {
     pub fn read_ahead(&self, row: &Bytes) -> Result<(), Fault> {
         // Enough to load the first block of each table. The command may need no more.
         const FIRST_ROWS: usize = 8;
-        if let Some(stored) = self.store.get(Space::Data, row)?
-            && decode_zero_copy(stored)?.summary().is_some()
+        if !RowKey::is_head(row) {
+            return Ok(self.store.get(Space::Data, row).map(drop)?);
+        }
+        if let Some(StoredKey {
+            head,
+            elements: None,
+        }) = self.store.get_key(row)?
+            && decode_zero_copy(head)?.summary().is_some()
         {
             self.store.page(
                 Space::Data,
