@@ -46,7 +46,7 @@ pub struct KindSummary {
     pub ending: u64,
     /// A lower bound on the elements' expiry times, in milliseconds since the epoch.
     pub next_end: u64,
-    /// No version was written after this time, in milliseconds since the epoch.
+    /// No version but a tombstone was written after this time, in milliseconds since the epoch.
     pub latest: u64,
     /// The XOR of the hashes of all rows.
     pub digest: u128,

@@ -8,6 +8,7 @@
 mod dot_changes;
 mod drafts;
 mod key_updates;
+mod outliving;
 mod recount;
 mod seen;
 mod several;

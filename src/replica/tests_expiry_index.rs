@@ -322,3 +322,47 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
     assert_eq!(listed, collections::deleted_keys(&replica));
     assert_eq!(listed, all.into_iter().collect());
 }
+
+#[test]
+fn a_collection_expires_once_the_last_element_that_outlived_its_deadline_is_removed() {
+    let write = |replica: &Replica, now, change: &dyn Fn(&mut Draft) -> Result<(), Fault>| {
+        let (_, commit) = (replica.update(REGION, now, change, Some(|delta, _| delta))).unwrap();
+        commit.unwrap().replicated.unwrap()
+    };
+    let put = |draft: &mut Draft, field: &[u8]| {
+        draft.open_key_for_write(b"k", Kind::Hash)?;
+        let ttl = Ttl::Set(Deadline::Never);
+        (draft.put_element(b"k", Kind::Hash, field, "1".into(), ttl)).map(drop)
+    };
+    let remove = |draft: &mut Draft, field| draft.remove_element(b"k", Kind::Hash, field).map(drop);
+    let is_expired = |replica: &Replica| {
+        replica.committer.commit_pending();
+        let due = replica.reclaimer().expired_keys(REGION, 90, 9).unwrap();
+        let (listed, _) = replica.reader().scan_keys(REGION, 0, 9, 90, None).unwrap();
+        assert_eq!(due.len() + listed.len(), 1);
+        listed.is_empty()
+    };
+    let [one, other] = [1, 2].map(|actor| new(actor).1);
+    apply(&other, &write(&one, 10, &|draft| put(draft, b"old")));
+    let expiry = write(&one, 10, &|draft| {
+        draft.set_deadline(b"k", Deadline::At(20)).map(drop)
+    });
+    // The removal of a counter leaves a tombstone, which is later than the deadline too.
+    let late = [
+        write(&other, 30, &|draft| put(draft, b"late")),
+        write(&other, 30, &|draft| {
+            draft
+                .increment_element(b"k", Kind::Hash, b"count", 1)
+                .unwrap();
+            Ok(())
+        }),
+        write(&other, 40, &|draft| remove(draft, b"count")),
+        write(&other, 40, &|draft| remove(draft, b"late")),
+    ];
+    for (delta, is_last) in late.iter().zip([false, false, false, true]) {
+        apply(&one, delta);
+        assert_eq!(is_expired(&one), is_last);
+    }
+    apply(&other, &expiry);
+    assert!(is_expired(&other));
+}

@@ -177,6 +177,7 @@ impl RowWriter<'_> {
                 (rows.recompute_summary(head, before, after, edits)?, index)
             }
         };
+        self.lower_latest_write_unless_outliving(state, key, &mut summary)?;
         if clear.is_some() {
             state.ranks.get_mut().remove_counts_of_key(head);
         }

@@ -162,6 +162,10 @@ impl<'a> RegionRows<'a> {
     fn read_stored_key(&self, row_prefix: &[u8]) -> Result<(Bytes, Option<EditList>), Fault> {
         self.cache.count_miss(self.store);
         let head = RowKey::head_of(row_prefix).unwrap_or_default();
+        // Nothing is cached after a failed commit, so each lookup would read the whole key again.
+        if self.cache.has_commit_failed() {
+            return Ok((read_encoded_cell_or_empty(self.store, &head)?, None));
+        }
         let is_edited =
             (self.state.pending.borrow()).may_have_edits_of(&head, self.cache.committed());
         let Some(key) = self.store.get_key(&head)? else {
@@ -427,33 +431,45 @@ impl RegionRows<'_> {
         after: &Cell,
         edits: Option<&ElementEdits>,
     ) -> Result<KeySummary, Fault> {
-        let mut fresh = Clock::new();
-        summarize::added_tombstones(before, after).for_each(|clear| fresh.join(clear));
         let mut summary = summarize::summary_with_zero_counts(before, after);
-        let mut count = |row: &[u8], cell: &Arc<Cell>| {
-            let left = without_tombstoned_versions(cell.clone(), Some(&fresh));
-            summarize::add_row_to_summary(&mut summary, row, &left, |row, cell| {
+        self.any_row_after_change(row, (before, after), edits, |row, cell| {
+            summarize::add_row_to_summary(&mut summary, row, cell, |row, cell| {
                 row_hash(self.cache.hash_seed(), row, cell)
             });
+            false
+        })?;
+        Ok(summary)
+    }
+
+    /// Calls `is_found` with each row that a key will have after a change, as [`Self::recompute_summary`] takes it, until it
+    /// returns true. The edited rows come last.
+    pub(crate) fn any_row_after_change(
+        &self,
+        head: &Bytes,
+        (before, after): (&Cell, &Cell),
+        edits: Option<&ElementEdits>,
+        mut is_found: impl FnMut(&[u8], &Cell) -> bool,
+    ) -> Result<bool, Fault> {
+        let fresh = summarize::added_tombstone_union(before, after);
+        let mut is_found = |row: &[u8], cell: Arc<Cell>| {
+            is_found(row, &without_tombstoned_versions(cell, fresh.as_ref()))
         };
-        let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
-        let end = RowKey::key_upper_bound(row);
         // Collect the changed row keys in a set for fast lookup. A change may touch every row of the key, so a linear search
         // would take quadratic time.
-        let edits = edits.into_iter().flat_map(ElementEdits::iter);
-        let changes = set_of(edits.clone().map(|edit| edit.row_key(row)));
-        loop {
-            let (rows, next) =
+        let mut edits = edits.into_iter().flat_map(ElementEdits::iter);
+        let changes = set_of(edits.clone().map(|edit| edit.row_key(head)));
+        let mut next = Some(RowKey::element(head, Kind::Hash.tag(), b""));
+        let end = RowKey::key_upper_bound(head);
+        while let Some(from) = next {
+            let rows;
+            (rows, next) =
                 self.read_stored_range(&RangeScan::new(&from, &end, false), RECOUNT_BATCH_ROWS)?;
-            let page = self.decode_visible(before, rows)?;
-            page.iter()
-                .filter(|(row, _)| !changes.contains(row))
-                .for_each(|(row, cell)| count(row, cell));
-            let Some(next) = next else { break };
-            from = next;
+            let mut page = self.decode_visible(before, rows)?.into_iter();
+            if page.any(|(row, cell)| !changes.contains(&row) && is_found(&row, cell)) {
+                return Ok(true);
+            }
         }
-        edits.for_each(|it| count(&it.row_key(row), &Arc::new(it.after.to_cell())));
-        Ok(summary)
+        Ok(edits.any(|it| is_found(&it.row_key(head), Arc::new(it.after.to_cell()))))
     }
 }
 
