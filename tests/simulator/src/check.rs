@@ -13,6 +13,7 @@ use super::world::{Crash, World};
 use redynamo_base::codec::Reader;
 use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
 use redynamo_base::kind::RowRole;
+use redynamo_causality::expiry::key_level_deadline;
 use redynamo_causality::{Cell, Clock};
 use redynamo_model::ReadText;
 use redynamo_model::RowKey;
@@ -276,6 +277,7 @@ pub fn sound(world: &World) -> Result<(), String> {
     for (region, owners) in regions(world)? {
         for owner in owners {
             every_dot_is_in_the_clock(owner.replica(), region)
+                .and_then(|()| only_late_writes_outlive(owner.replica(), region))
                 .map_err(|why| format!("{}: {why}", owner.me))?;
         }
     }
@@ -532,6 +534,28 @@ fn every_dot_is_in_the_clock(replica: &Replica, region: Region) -> Result<(), St
         if let Some(dot) = cell.dots().find(|dot| !replica.has_seen_dot(region, *dot)) {
             return Err(format!(
                 "{dot} is in row {row:?} of {region} and not in the clock"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// A key whose summary claims a write after its deadline is listed and not deleted, so some row must have such a write.
+fn only_late_writes_outlive(replica: &Replica, region: Region) -> Result<(), String> {
+    let rows = rows_of(replica, region)?;
+    let decode = |raw| Cell::read_stored(&mut Reader::new(raw)).unwrap_or_default();
+    for row in rows.keys().filter(|row| RowKey::is_head(row)) {
+        let stored = replica.store().get(Space::Data, row);
+        let head = decode(stored.map_err(|it| it.to_string())?.unwrap_or_default());
+        let cutoff = key_level_deadline(head.versions()).expiry_cutoff_ms(head.versions());
+        let is_late = |ms: u64| cutoff.is_some_and(|cutoff| ms > cutoff);
+        let has_late =
+            |raw: &Bytes| (decode(raw.clone()).versions().iter()).any(|it| is_late(it.stamp.ms()));
+        let mut parts = head.summary().into_iter().flat_map(|it| &it.parts);
+        let of_key = rows.range(row.clone()..RowKey::key_upper_bound(row));
+        if parts.any(|it| is_late(it.latest)) && !of_key.skip(1).any(|it| has_late(it.1)) {
+            return Err(format!(
+                "{row:?} of {region} outlives its deadline: {head:?}"
             ));
         }
     }
