@@ -662,7 +662,9 @@ impl TestReplica {
             if let Some(image) = &image {
                 draft.put_string_siblings(name, image)?;
             }
-            draft.set_copied_key_deadline(name, holds.text, holds.ends)?;
+            draft
+                .editor()
+                .set_copied_key_deadline(name, holds.text, holds.ends)?;
             draft
                 .editor()
                 .put_exported_elements(name, exported_elements)?;

@@ -131,7 +131,9 @@ fn uncommitted_elements_stay_readable_after_cache_eviction() {
 fn a_whole_key_is_not_read_from_the_store_while_edits_without_its_head_are_queued() {
     let dir = tempfile::tempdir().unwrap();
     let replica = on_disk(&dir);
-    ["a", "b"].map(|member| add(&replica, "k", member).unwrap());
+    for member in ["a", "b"] {
+        add(&replica, "k", member).unwrap();
+    }
     let removal = (
         RowKey::element(&row("k"), Kind::Set.tag(), b"a"),
         Arc::default(),

@@ -155,7 +155,9 @@ impl TakenKey {
         if let Some(image) = &self.image {
             draft.put_string_siblings(key, image)?;
         }
-        draft.set_copied_key_deadline(key, self.holds.text, self.holds.ends)?;
+        draft
+            .editor()
+            .set_copied_key_deadline(key, self.holds.text, self.holds.ends)?;
         draft.editor().put_exported_elements(key, self.elements)
     }
 }

@@ -32,9 +32,11 @@ impl Draft<'_> {
             if let Some(image) = &image {
                 draft.put_string_siblings(new_key, image)?;
             }
-            draft.set_copied_key_deadline(new_key, holds.text, holds.ends)
+            draft
+                .editor()
+                .set_copied_key_deadline(new_key, holds.text, holds.ends)
         })?;
-        let mut from = self.copy_plain_pages((key, &holds), (db, new_key))?;
+        let mut from = copy_plain_pages(self, (key, &holds), (db, new_key))?;
         while let Some(first) = from {
             let (elements, next) = self.export_element_page(key, &first)?;
             self.in_database(db, |draft| {
@@ -44,74 +46,50 @@ impl Draft<'_> {
         }
         Ok(())
     }
+}
 
-    /// Copies a collection for as long as its pages are cached and plain. Returns the cursor of the rest, if there is any.
-    fn copy_plain_pages(
-        &mut self,
-        (key, holds): (&[u8], &KeyContents),
-        (db, new_key): (Db, &[u8]),
-    ) -> Result<Option<Bytes>, Fault> {
-        let kind = match holds.parts[..] {
-            [] => return Ok(None),
-            [
-                CollectionInfo {
-                    kind,
-                    hidden_until: None,
-                    ..
-                },
-            ] if kind != Kind::Stream => kind,
-            _ => return Ok(Some(Bytes::new())),
+/// Copies a collection for as long as its pages are cached and plain. Returns the cursor of the rest, if there is any.
+fn copy_plain_pages(
+    draft: &mut Draft,
+    (key, holds): (&[u8], &KeyContents),
+    (db, new_key): (Db, &[u8]),
+) -> Result<Option<Bytes>, Fault> {
+    let kind = match holds.parts[..] {
+        [] => return Ok(None),
+        [
+            CollectionInfo {
+                kind,
+                hidden_until: None,
+                ..
+            },
+        ] if kind != Kind::Stream => kind,
+        _ => return Ok(Some(Bytes::new())),
+    };
+    let (head, tag, mut page) = (draft.head_row_key(key), kind.tag(), PlainPage::default());
+    let end = RowKey::tag_upper_bound(&head, tag);
+    let mut from = Some(RowKey::element(&head, tag, b""));
+    while let Some(first) = &from {
+        let mut take = |name: &[u8], stored: &[u8]| {
+            !long_member::may_be_abbreviated(tag, name) && page.try_push(name, stored)
         };
-        let (head, tag, mut page) = (self.head_row_key(key), kind.tag(), PlainPage::default());
-        let end = RowKey::tag_upper_bound(&head, tag);
-        let mut from = Some(RowKey::element(&head, tag, b""));
-        while let Some(first) = &from {
-            let mut take = |name: &[u8], stored: &[u8]| {
-                !long_member::may_be_abbreviated(tag, name) && page.try_push(name, stored)
-            };
-            let next = self.walk_cached_rows((first, &end), false, &mut take)?;
-            // The insertion order is kept within a page, so a small key must not be cut into two.
-            if next.is_some() && page.elements.len() < PAGE_ROWS {
-                break;
-            }
-            // The dot of a JSON container precedes those of its content.
-            if kind != Kind::Json {
-                order::sort_by_insertion(&mut page.elements, |it| it.2);
-            }
-            let elements = page.elements.drain(..);
-            let elements = elements.map(|it| (&page.bytes[it.0], &page.bytes[it.1]));
-            self.in_database(db, |draft| {
-                draft.put_elements((new_key, kind), elements, Bytes::copy_from_slice)
-            })?;
-            page.bytes.clear();
-            from = next;
+        let next = draft.walk_cached_rows((first, &end), false, &mut take)?;
+        // The insertion order is kept within a page, so a small key must not be cut into two.
+        if next.is_some() && page.elements.len() < PAGE_ROWS {
+            break;
         }
-        Ok(from)
-    }
-
-    /// Sets the expiry time of a copied collection to `deadline`, that of its source. Set `key_has_string` if the key also holds
-    /// a string, so that the expiry applies only to the collection.
-    pub fn set_copied_key_deadline(
-        &mut self,
-        key: &[u8],
-        key_has_string: bool,
-        deadline: Deadline,
-    ) -> Result<(), Fault> {
-        if deadline == Deadline::Never {
-            return Ok(());
+        // The dot of a JSON container precedes those of its content.
+        if kind != Kind::Json {
+            order::sort_by_insertion(&mut page.elements, |it| it.2);
         }
-        let generations = if key_has_string {
-            vec![expiry::WHOLE_KEY]
-        } else {
-            Vec::new()
-        };
-        // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
-        let parts = self.editor().kind_summaries(key)?;
-        let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
-        self.edit_head_row(key)?
-            .write_expiry(deadline, generations, latest);
-        Ok(())
+        let elements = page.elements.drain(..);
+        let elements = elements.map(|it| (&page.bytes[it.0], &page.bytes[it.1]));
+        draft.in_database(db, |draft| {
+            draft.put_elements((new_key, kind), elements, Bytes::copy_from_slice)
+        })?;
+        page.bytes.clear();
+        from = next;
     }
+    Ok(from)
 }
 
 impl PlainPage {

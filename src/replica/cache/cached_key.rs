@@ -268,10 +268,13 @@ impl<'a> CachedElements<'a> {
         each: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> WalkEnd {
         match self {
-            CachedElements::Packed(run) => match run.scan((from, to), descends, each) {
-                true => WalkEnd::Complete,
-                false => WalkEnd::Stopped,
-            },
+            CachedElements::Packed(run) => {
+                if run.scan((from, to), descends, each) {
+                    WalkEnd::Complete
+                } else {
+                    WalkEnd::Stopped
+                }
+            }
             CachedElements::Blocks(_, rows) if descends => rows.scan_descending(from, to, each),
             CachedElements::Blocks(_, rows) => rows.scan_ascending(from, to, each),
         }

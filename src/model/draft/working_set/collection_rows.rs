@@ -35,6 +35,32 @@ impl RowEditor<'_> {
         Ok(())
     }
 
+    /// Sets the expiry time of a copied collection to `deadline`, that of its source. Set `key_has_string` if the key also holds
+    /// a string, so that the expiry applies only to the collection.
+    pub fn set_copied_key_deadline(
+        &mut self,
+        key: &[u8],
+        key_has_string: bool,
+        deadline: Deadline,
+    ) -> Result<(), Fault> {
+        if deadline == Deadline::Never {
+            return Ok(());
+        }
+        let generations = if key_has_string {
+            vec![expiry::WHOLE_KEY]
+        } else {
+            Vec::new()
+        };
+        // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
+        let parts = self.kind_summaries(key)?;
+        let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
+        let at = self.find_or_load_head(key)?;
+        self.set
+            .edit(at, self.scope)
+            .write_expiry(deadline, generations, latest);
+        Ok(())
+    }
+
     /// Supersedes only some versions of an element that is no counter, and writes `data` if it is given.
     pub fn replace_element_versions(
         &mut self,

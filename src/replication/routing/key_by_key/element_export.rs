@@ -153,7 +153,9 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
     }
     if let Some(ms) = parse_i64(call.arg(3)).and_then(|ms| u64::try_from(ms).ok()) {
         let text = call.arg(4) == "1";
-        draft.set_copied_key_deadline(key, text, Deadline::At(ms))?;
+        draft
+            .editor()
+            .set_copied_key_deadline(key, text, Deadline::At(ms))?;
     }
     let count = elements.len();
     draft.editor().put_exported_elements(key, elements)?;
