@@ -157,7 +157,8 @@ def main() -> None:
                 print(f"{here:20.1f}{there:9.1f}{here / there:7.1f}", end="")
             print(f"  {operation[:70]}", flush=True)
     for size, found in ratios.items():
-        print(f"size {size}: median {statistics.median(found):.1f} times; {sum(it > 5 for it in found)} of {len(found)} over 5")
+        if found:
+            print(f"size {size}: median {statistics.median(found):.1f} times; {sum(it > 5 for it in found)} of {len(found)} over 5")
 
 
 if __name__ == "__main__":
