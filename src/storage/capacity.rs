@@ -11,6 +11,8 @@ use std::path::Path;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The minimum size of a WAL segment or table, below which per-file overhead dominates.
 const MIN_FILE_BYTES: u64 = 256 << 10;
+/// On a disk with less than this for the store, the log and the reserves matter as much as the tables.
+const SMALL_DISK_BYTES: u64 = 1 << 30;
 
 /// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,16 @@ impl DiskCapacity {
             free: bytes(stat.f_bavail),
             size: bytes(stat.f_blocks),
         })
+    }
+
+    /// Returns the disk as a store of `own_bytes` can use it. Without that, others' files would make a large disk count as nearly
+    /// full although the store has room to grow many times over.
+    pub(crate) fn without_others_files(self, own_bytes: u64) -> DiskCapacity {
+        let usable = self.free.saturating_add(own_bytes).max(SMALL_DISK_BYTES);
+        DiskCapacity {
+            size: self.size.min(usable),
+            ..self
+        }
     }
 
     /// Returns whether the disk is so full that reclaiming space takes priority over speed.
@@ -61,6 +73,16 @@ mod tests {
             DiskCapacity::measure(Path::new("not-there")).unwrap().size,
             DiskCapacity::measure(Path::new(".")).unwrap().size
         );
+    }
+
+    #[test]
+    fn a_disk_is_nearly_full_only_for_a_store_that_has_little_room_to_grow() {
+        let is_nearly_full = |(free_mib, own_mib): (u64, u64)| {
+            let (free, size) = (free_mib << 20, 1 << 40);
+            (DiskCapacity { free, size }.without_others_files(own_mib << 20)).is_nearly_full()
+        };
+        let stores = [(60_000, 1), (60_000, 100_000), (60_000, 200_000), (200, 1)];
+        assert_eq!(stores.map(is_nearly_full), [false, false, true, true]);
     }
 
     #[test]

@@ -666,10 +666,11 @@ impl Shared {
 
     /// Returns the free and total disk space, or unlimited space if the query fails.
     fn capacity(&self) -> DiskCapacity {
-        DiskCapacity::measure(&self.path).unwrap_or(DiskCapacity {
+        let disk = DiskCapacity::measure(&self.path).unwrap_or(DiskCapacity {
             free: u64::MAX,
             size: u64::MAX,
-        })
+        });
+        disk.without_others_files(self.tables.disk_bytes())
     }
 
     /// Sleeps until the next merge check. Returns false if the store is closing.
