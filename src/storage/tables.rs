@@ -221,14 +221,11 @@ impl Tables {
     /// Returns the usage statistics of the tables.
     pub(crate) fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
-        let merge_bytes = |tree| {
-            self.disk_bytes_for_merge(tree, capacity)
-                .max(moving::copy_overhead_bytes(tree))
-        };
+        let merge_bytes = |space| self.disk_bytes_for_compaction(space, capacity);
         StoreUsage {
             disk_bytes: self.disk_bytes(),
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
-            merge_bytes: self.all_trees().map(merge_bytes).max().unwrap_or_default(),
+            merge_bytes: Space::ALL.map(merge_bytes).into_iter().fold(0, u64::max),
             is_congested: self.is_level_0_congested(),
             compactions_running: steps(&self.steps.running),
             compactions_done: steps(&self.steps.done),

@@ -17,7 +17,7 @@ use ::fjall::{AbstractTree, Error, Keyspace};
 
 use super::super::capacity::DiskCapacity;
 use super::manifest::MAX_RUNS;
-use super::moving::uses_copying_compaction;
+use super::moving::{copy_overhead_bytes, uses_copying_compaction};
 use super::{Space, Tables};
 
 pub(super) const RUNS_TO_MERGE: u8 = 8;
@@ -31,6 +31,9 @@ const TABLE_COUNT_TO_GROW: u64 = 512;
 const TABLES_OF_SMALL_TREE: u64 = 64;
 const MAX_FLUSHES_PER_TABLE: u64 = 4;
 const MIN_TABLE_BYTES: u64 = 1 << 20;
+
+/// Writes leave at most this part of the disk free for a merge.
+const DISK_BYTES_PER_MERGED_BYTE: u64 = 8;
 
 /// Below this much free space, compaction stops copying rows until readers release the obsolete tables that they pin.
 const MIN_FREE_BYTES_WHILE_PINNED: u64 = 256 << 20;
@@ -161,7 +164,7 @@ impl Tables {
                     // Compaction counts as stalled if a merge is due but does nothing. Check whether one is due before merging: a
                     // flush just after an idle merge could make one due, and a later check would report a false stall.
                     let is_due = level_0_runs(tree) >= RUNS_BEHIND || has_multi_run_level(tree);
-                    if !self.run_update(|| self.merge_once(space, tree, capacity(), is_due))? {
+                    if !self.run_update(|| self.merge_once(space, tree, capacity, is_due))? {
                         stalled |= is_due;
                         break;
                     }
@@ -182,15 +185,22 @@ impl Tables {
         &self,
         space: Space,
         tree: &Keyspace,
-        capacity: DiskCapacity,
+        measure: &dyn Fn() -> DiskCapacity,
         is_due: bool,
     ) -> Result<bool, Error> {
+        let mut capacity = measure();
+        // A flush can write far more than its log holds, so it waits for a merge that may need most of the free space.
+        let is_tight = self.disk_bytes_for_merge(tree, capacity) > capacity.free / 2;
+        let _alone = is_tight.then(|| self.writing.lock());
+        if is_tight {
+            capacity = measure();
+        }
         let (before, bytes) = (tree.tree.current_version().id(), tree.disk_space());
         // The manifest number changes only if the merge did any work.
         let changed = || tree.tree.current_version().id() != before;
         // A copying compaction drops the tables of its source, so merging them must not take the space that deletions need.
-        let can_wait = !is_due && self.is_copying_from(space, tree);
-        let available = capacity.free / if can_wait { 2 } else { 1 };
+        let is_source = self.is_copying_from(space, tree);
+        let available = capacity.free / if is_source && !is_due { 2 } else { 1 };
         let merged = self.steps.measure_step(|| {
             if !has_multi_run_level(tree) && self.disk_bytes_for_merge(tree, capacity) <= available
             {
@@ -205,10 +215,27 @@ impl Tables {
             }
             Ok::<_, Error>(changed())
         })?;
-        self.stale[space as usize]
-            .lock()
-            .shrink(bytes.saturating_sub(tree.disk_space()));
+        // The stale rows of a source left the estimate when its copy began.
+        if !is_source {
+            let freed = bytes.saturating_sub(tree.disk_space());
+            self.stale[space as usize].lock().shrink(freed);
+        }
         Ok(merged)
+    }
+
+    /// Returns the disk space that writes must leave for a keyspace's next compaction. Level 0 can come to hold most rows, whose
+    /// merge would never fit. Writes then go on until that merge is due, and a copy takes its place.
+    pub(super) fn disk_bytes_for_compaction(&self, space: Space, capacity: DiskCapacity) -> u64 {
+        let most = if uses_copying_compaction(space) {
+            capacity.size / DISK_BYTES_PER_MERGED_BYTE
+        } else {
+            u64::MAX
+        };
+        let needed = |tree| {
+            let merge = self.disk_bytes_for_merge(tree, capacity);
+            merge.min(most).max(copy_overhead_bytes(tree))
+        };
+        self.trees_of(space).map(needed).fold(0, u64::max)
     }
 
     /// Estimates the temporary disk space that the next compaction needs. This is the sum of all level 0 tables, the tables that

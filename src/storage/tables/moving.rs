@@ -218,9 +218,13 @@ impl Tables {
     /// Returns whether there is enough disk space to copy all live rows of a keyspace to another LSM tree. An unfinished copy
     /// would use up the space that deletions need, and free none.
     pub(super) fn has_space_to_copy(&self, space: Space, capacity: DiskCapacity) -> bool {
+        self.disk_bytes_for_copy(space) <= capacity.free
+    }
+
+    pub(super) fn disk_bytes_for_copy(&self, space: Space) -> u64 {
         let overlap: u64 = self.trees_of(space).map(copy_overhead_bytes).sum();
         let needed = (overlap as f64 * self.live_fraction(space)) as u64;
-        needed.saturating_add(MIN_FREE_BYTES_TO_COPY) <= capacity.free
+        needed.saturating_add(MIN_FREE_BYTES_TO_COPY)
     }
 
     /// Returns whether compaction is partway through copying the keyspace's live rows to another LSM tree.

@@ -136,7 +136,8 @@ impl Tables {
         size.ok().flatten().map_or(0, |size| u64::from(size) + keys)
     }
 
-    /// Returns whether the next step of a flush should wait: more disk space is stale than free, and compaction can reclaim it.
+    /// Returns whether the next step of a flush should wait for a copying compaction: more disk space is stale than free, or
+    /// the step could take what the copy needs.
     pub(crate) fn awaits_reclaimed_space(&self, capacity: DiskCapacity) -> bool {
         let space = Space::Data;
         let stale = (1.0 - self.live_fraction(space)) * self.stored_bytes(space) as f64;
@@ -144,7 +145,8 @@ impl Tables {
             self.is_worth_rewriting(space, 0, capacity, true)
                 && self.has_space_to_copy(space, capacity)
         };
-        (MIN_FREE_BYTES_TO_COPY..stale as u64).contains(&capacity.free)
+        let ample = (stale as u64).max(2 * self.disk_bytes_for_copy(space));
+        (MIN_FREE_BYTES_TO_COPY..ample).contains(&capacity.free)
             && !self.has_met_damage.load(Relaxed)
             && (self.is_copying(space) || will_copy())
     }
@@ -175,7 +177,7 @@ impl Tables {
         if !busy && bytes > self.index_limit / 4 && self.index_bytes() > self.index_limit / 8 * 7 {
             return true;
         }
-        // Merges that run during a rewrite can lower the estimate twice for the same rows. The tables' own counts are exact.
+        // The estimate comes from samples. The tables' own counts are exact.
         if !busy && self.is_mostly_deleted(space) {
             return true;
         }

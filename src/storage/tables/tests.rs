@@ -287,6 +287,25 @@ fn compaction_on_a_nearly_full_disk_waits_for_a_reader_that_pins_old_tables() {
 }
 
 #[test]
+fn writes_need_not_leave_space_for_a_merge_of_most_rows() {
+    let tmp = quick_dir();
+    let (_dir, tables) = open(tmp.path());
+    for first in (0..4_000).step_by(100) {
+        flush(
+            &tables,
+            (first..first + 100).map(|n| (key(n), Some(noise(n, 1_000)))),
+        );
+    }
+    let stored = tables.disk_bytes();
+    let disk = DiskCapacity {
+        free: stored / 2,
+        size: stored / 2 * 3,
+    };
+    assert!(tables.disk_bytes_for_merge(tables.tree(Space::Data, 0), disk) > disk.free);
+    assert!(tables.usage(disk).merge_bytes < disk.free / 2);
+}
+
+#[test]
 fn full_compaction_starts_only_with_enough_disk_space_to_finish() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
