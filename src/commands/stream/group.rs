@@ -110,10 +110,22 @@ pub(crate) fn pending_row(group: &[u8], id: Id) -> Vec<u8> {
 
 /// Returns the index row prefix of a consumer's pending entries.
 pub(crate) fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
-    let mut name = Vec::with_capacity(group.len() + consumer.len() + 4 + ID_BYTES);
-    put_length_prefixed(&mut name, group);
+    let mut name = owned_rows_of_all(group);
     put_length_prefixed(&mut name, consumer);
     name
+}
+
+/// Returns the index row prefix of a group's pending entries. Its consumers follow by length, and then by name.
+pub(crate) fn owned_rows_of_all(group: &[u8]) -> Vec<u8> {
+    let mut name = Vec::new();
+    put_length_prefixed(&mut name, group);
+    name
+}
+
+/// Returns the consumer that an index row of this group names.
+pub(crate) fn owner_in_index<'a>(group: &[u8], name: &'a [u8]) -> &'a [u8] {
+    let begin = group.len() + 2 * size_of::<u16>();
+    (name.get(begin..name.len().saturating_sub(ID_BYTES))).unwrap_or_default()
 }
 
 /// Returns a row name prefix: the row type byte `first`, then the consumer group or producer name `owner`.

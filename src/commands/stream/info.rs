@@ -27,8 +27,7 @@ pub(super) fn consumers(call: &Call, view: &mut View) -> Answer {
         .group(view, name)?
         .ok_or_else(|| no_such_group(call.arg(2), name))?;
     let mut shown = Vec::new();
-    for (name, consumer) in stream.consumers(view, &group)? {
-        let pending = stream.count_owned(view, &group, &name)?;
+    for (name, consumer, pending) in stream.counted_consumers(view, &group)? {
         let inactive = consumer.active.map_or(-1, |at| now - signed(at));
         shown.push(Reply::map([
             ("name", Reply::Bulk(name)),
@@ -138,9 +137,8 @@ fn ends(view: &mut View, stream: &Opened) -> Result<[(&'static str, Reply); 3], 
 fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u64) -> Answer {
     let pending = pending_of(view, stream, group, None, count)?;
     let mut consumers = Vec::new();
-    for (consumer, known) in stream.consumers(view, group)? {
+    for (consumer, known, owned) in stream.counted_consumers(view, group)? {
         let own = pending_of(view, stream, group, Some(&consumer), count)?;
-        let owned = stream.count_owned(view, group, &consumer)?;
         consumers.push(Reply::map([
             ("name", Reply::Bulk(consumer)),
             ("seen-time", int_reply(known.seen)),

@@ -154,8 +154,7 @@ fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
     };
     let mut sum = stream.count_released(view, group)?;
     let mut consumers = Vec::new();
-    for (name, _) in stream.consumers(view, group)? {
-        let count = stream.count_owned(view, group, &name)?;
+    for (name, _, count) in stream.counted_consumers(view, group)? {
         if count > 0 {
             sum += count;
             let count = Reply::bulk(count.to_string());

@@ -33,6 +33,23 @@ fn xpending_skips_acknowledged_entries_but_finds_one_reclaimed_by_xclaim_force()
 }
 
 #[test]
+fn xpending_counts_the_entries_of_each_consumer_whatever_the_lengths_of_their_names() {
+    let mut replica = TestReplica::new(1);
+    (1..=10).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
+    for (group, consumer, count) in [("g", "b", 1), ("g", "aa", 2), ("g", "a", 3), ("gg", "a", 4)] {
+        replica.run(&format!("XGROUP CREATE s {group} 0"));
+        replica.run(&format!(
+            "XREADGROUP GROUP {group} {consumer} COUNT {count} STREAMS s >"
+        ));
+    }
+    replica.run("XGROUP CREATECONSUMER s g ab");
+    let counts = [["a", "3"], ["aa", "2"], ["b", "1"]].map(|it| Reply::array(it.map(Reply::bulk)));
+    let [first, last] = ["1-0", "6-0"].map(Reply::bulk);
+    let summary = [Reply::Int(6), first, last, Reply::array(counts)];
+    assert_eq!(replica.run("XPENDING s g"), Reply::array(summary));
+}
+
+#[test]
 fn long_range_replies_are_streamed_in_both_directions_and_with_count() {
     let mut replica = TestReplica::new(1);
     let entries = READ_AT_ONCE + 10;

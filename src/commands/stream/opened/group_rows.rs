@@ -7,12 +7,14 @@ use bytes::Bytes;
 use super::{Opened, behind, consumer_of, pending_of, sides_of};
 use crate::elements::break_if;
 use crate::stream::group::{
-    Consumer, ConsumerGroup, PendingEntry, consumer_rows, group_row, owned_rows, pending_row,
-    pending_rows,
+    Consumer, ConsumerGroup, PendingEntry, consumer_rows, group_row, owned_rows, owned_rows_of_all,
+    owner_in_index, pending_row, pending_rows,
 };
 use crate::stream::id::Id;
 use redynamo_base::kind::RowTag;
+use redynamo_base::scratch;
 use redynamo_model::key_reader::{ElementRange, PAGE_ROWS};
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Fault, KeyReader};
 
 impl Opened<'_> {
@@ -111,7 +113,7 @@ impl Opened<'_> {
     }
 
     /// Returns a group's consumers, sorted by name.
-    pub(crate) fn consumers(
+    fn consumers(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -236,8 +238,44 @@ impl Opened<'_> {
         })
     }
 
+    /// Returns a group's consumers, sorted by name, each with the number of its pending entries.
+    pub(crate) fn counted_consumers(
+        &self,
+        reader: &mut impl KeyReader,
+        group: &ConsumerGroup,
+    ) -> Result<Vec<(Bytes, Consumer, u64)>, Fault> {
+        // The index has each consumer's entries together, so one pass counts them all.
+        let (rows, mut runs) = (owned_rows_of_all(&group.name), Vec::<(Bytes, u64)>::new());
+        let to = behind(&rows);
+        let index = ValueScan {
+            tag: RowTag::STREAM_PENDING,
+            span: ElementRange::new(&rows, Some(&to)),
+            ..ValueScan::of(self.key, self.held)
+        };
+        index.run(reader, &mut |row| {
+            let owner = owner_in_index(&group.name, row.name);
+            let count = u64::from(Id::of_name(row.name) >= group.pending_from);
+            match runs.last_mut().filter(|run| run.0 == owner) {
+                Some(run) => run.1 += count,
+                None => runs.push((scratch::copy(owner), count)),
+            }
+            ControlFlow::Continue(())
+        })?;
+        let mut counted = Vec::new();
+        for (name, consumer) in self.consumers(reader, group)? {
+            let run = runs.binary_search_by_key(&(name.len(), &name), |it| (it.0.len(), &it.0));
+            let count = match run {
+                Ok(_) if name.is_empty() => self.count_owned(reader, group, &name)?,
+                Ok(at) => runs[at].1,
+                Err(_) => 0,
+            };
+            counted.push((name, consumer, count));
+        }
+        Ok(counted)
+    }
+
     /// Counts a consumer's pending entries.
-    pub(crate) fn count_owned(
+    fn count_owned(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
