@@ -1,6 +1,5 @@
 //! Unions, intersections and differences of sorted sets, and of sets, whose members have the score 1.
 
-use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use redynamo_base::num::parse_f64;
 use redynamo_base::scratch;
 use redynamo_causality::score::add_scores;
 use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::name::hash_prefix;
 use redynamo_model::score::from_stored_bytes;
 use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Fault, KeyReader, View, name};
@@ -144,6 +144,7 @@ impl<'a> Asked<'a> {
         Ok(())
     }
 
+    /// Returns the members in the order of their rows, in which they are stored fastest.
     fn combine(
         mut self,
         reader: &mut impl KeyReader,
@@ -153,28 +154,42 @@ impl<'a> Asked<'a> {
             // Sort the inputs by size as Redis does, because summation order affects rounding.
             self.inputs.sort_by_key(Input::count);
         }
-        let mut found = match operation {
+        Ok(match operation {
             Operation::Union => self.union(reader)?,
             Operation::Inter => self.among(reader, true)?,
             Operation::Diff => self.among(reader, false)?,
-        };
-        found.sort_by(Scored::order);
-        Ok(found)
+        })
     }
 
     fn union(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
-        let mut scores: HashMap<Bytes, f64> = HashMap::new();
+        let (mut scores, mut merged) = (Vec::<(Bytes, f64)>::new(), 0);
+        // Each input is sorted already, so a stable sort only merges them, and keeps a member's scores in their order.
+        let merge = |scores: &mut Vec<(Bytes, f64)>| {
+            scores.sort_by(|a, b| {
+                (hash_prefix(&a.0).cmp(&hash_prefix(&b.0))).then_with(|| a.0.cmp(&b.0))
+            });
+            scores.dedup_by(|more, known| {
+                let is_same = more.0 == known.0;
+                if is_same {
+                    known.1 = self.aggregate.of(known.1, more.1);
+                }
+                is_same
+            });
+            scores.len()
+        };
         for input in &self.inputs {
+            if scores.len() > 2 * merged {
+                merged = merge(&mut scores);
+            }
             let Some(held) = input.held else { continue };
             ValueScan::of(input.key, held).run(reader, &mut |element| {
                 let score = number(input.weight * input.score_of(element.value));
-                match scores.get_mut(element.name) {
-                    Some(known) => *known = self.aggregate.of(*known, score),
-                    None => _ = scores.insert(scratch::copy(element.name), score),
-                }
+                // A shared buffer would keep the names that are merged away.
+                scores.push((Bytes::copy_from_slice(element.name), score));
                 ControlFlow::Continue(())
             })?;
         }
+        merge(&mut scores);
         let members = scores.into_iter().map(|(name, score)| scored(&name, score));
         Ok(members.collect())
     }
@@ -256,11 +271,9 @@ fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<CollectionInfo
 pub(super) fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let asked = Asked::parse(call, 1, operation, Answers::Members, view)?;
     let with_scores = asked.with_scores;
-    Ok(shown(
-        &asked.combine(view, operation)?,
-        with_scores,
-        view.protocol,
-    ))
+    let mut members = asked.combine(view, operation)?;
+    members.sort_by(Scored::order);
+    Ok(shown(&members, with_scores, view.protocol))
 }
 
 pub(crate) fn zintercard(call: &Call, view: &mut View) -> Answer {
