@@ -106,14 +106,14 @@ impl CachedKey {
 
     /// Replaces the head row and applies its edits. Returns the entry that this has replaced, which may be slow to free.
     #[inline]
-    pub(super) fn put_head(&mut self, head: HeadRowToCache) -> Option<CachedKey> {
+    pub(super) fn put_head(&mut self, head: HeadRowToCache) -> CachedKey {
         if head.cell.summary().is_none() && head.stored.len() <= MAX_PACKED_HEAD_BYTES {
             return self.put_packed(head.stored);
         }
         self.put_head_with_elements(head)
     }
 
-    fn put_head_with_elements(&mut self, head: HeadRowToCache) -> Option<CachedKey> {
+    fn put_head_with_elements(&mut self, head: HeadRowToCache) -> CachedKey {
         let (mut cell, stored) = (head.cell, head.stored);
         let edits = head.edits.filter(|_| cell.summary().is_some());
         let starts_empty =
@@ -131,12 +131,12 @@ impl CachedKey {
             // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
             cell = decode_zero_copy(Bytes::copy_from_slice(stored)).unwrap_or(cell);
         }
-        let mut former = None;
+        let mut former = CachedKey::default();
         match (!starts_empty).then(|| self.decode()).flatten() {
             Some(decoded) => decoded.0 = cell,
             None => {
                 let decoded = Box::new((cell, CachedRows::new(starts_empty)));
-                former = Some(std::mem::replace(self, CachedKey::Decoded(decoded)));
+                former = std::mem::replace(self, CachedKey::Decoded(decoded));
             }
         }
         if let Some((edits, decoded)) = edits.zip(self.decode()) {
@@ -166,14 +166,14 @@ impl CachedKey {
         }
     }
 
-    /// Makes this a packed key, if all its elements are packed or gone, and the result is short. Then returns what [`Self::put_packed`]
-    /// does. Without `head`, the head row stays.
+    /// Makes this a packed key, if all its elements are packed or gone, and the result is short. Then returns the replaced entry.
+    /// Without `head`, the head row stays.
     fn try_pack(
         &mut self,
         head: Option<&[u8]>,
         starts_empty: bool,
         edits: Option<&EditList>,
-    ) -> Option<Option<CachedKey>> {
+    ) -> Option<CachedKey> {
         let written = |it: &EditList| {
             it.packed()
                 .map_or(it.bytes().len(), |run| run.bytes().len())
@@ -197,14 +197,15 @@ impl CachedKey {
         })
     }
 
+    /// Returns the replaced entry, or an absent key if its buffer is reused.
     #[inline]
-    fn put_packed(&mut self, stored: &[u8]) -> Option<CachedKey> {
+    fn put_packed(&mut self, stored: &[u8]) -> CachedKey {
         match self {
             CachedKey::Packed(packed) if packed.len() == stored.len() => {
                 packed.copy_from_slice(stored);
-                None
+                CachedKey::default()
             }
-            _ => Some(std::mem::replace(self, CachedKey::Packed(stored.into()))),
+            _ => std::mem::replace(self, CachedKey::Packed(stored.into())),
         }
     }
 
