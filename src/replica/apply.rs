@@ -241,7 +241,8 @@ impl RowWriter<'_> {
             missed_updates.extend(delta.counter_rows_to_fetch(&state.clock).cloned());
         }
         if !updates.is_empty() || !gained.is_empty() || hint.is_some() {
-            self.apply_updates(state, delta.region, updates, gained, hint)?;
+            state.last_confirmed =
+                self.apply_updates(state, delta.region, updates, gained, hint)?;
         }
         if let Some(dots) = &delta.site_dots {
             self.add_site_dots(state, delta.region, dots)?;

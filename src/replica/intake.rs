@@ -2,8 +2,8 @@
 //! full.
 //!
 //! A failed commit leaves changes in memory that may never reach the store. From then on only stored data is served: point reads
-//! of uncommitted rows go to the store, a region with an uncommitted range tombstone cannot be read, and clocks, trees and counts
-//! are withheld. This lasts until the store is reopened.
+//! of uncommitted rows go to the store, and clocks, trees and counts are withheld. A region cannot be read if the store lacks its
+//! range tombstone, or a write that may have been confirmed. This lasts until the store is reopened.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,13 +128,28 @@ impl WriteAcceptance {
         }
     }
 
-    /// Fails if the store failed before committing the region's range tombstone. A read would otherwise show the effect of a
-    /// flush that was never stored.
+    /// Fails if the store failed before committing the region's range tombstone or a confirmed write. A read would otherwise show
+    /// the effect of a flush that was never stored, or miss that write.
     #[inline]
-    pub(super) fn check_range_tombstone_not_lost(&self, state: &RegionState) -> Result<(), Fault> {
+    pub(super) fn check_is_readable(&self, state: &RegionState) -> Result<(), Fault> {
         match state.hidden_until {
             Some(ticket) if ticket > self.committer.committed() => self.check_operational(),
-            _ => Ok(()),
+            _ => latest_readable_ticket(&self.committer, state).map(drop),
         }
+    }
+}
+
+/// Returns the ticket of the latest write that reads of a region may see.
+#[inline]
+pub(super) fn latest_readable_ticket(
+    committer: &Committer,
+    state: &RegionState,
+) -> Result<CommitTicket, Fault> {
+    match committer.failure() {
+        None => Ok(CommitTicket(u64::MAX)),
+        Some(why) if state.last_confirmed > committer.committed() => {
+            Err(Fault::NoWrites(why.to_string()))
+        }
+        Some(_) => Ok(committer.committed()),
     }
 }

@@ -355,7 +355,7 @@ impl Replica {
         state: &RegionState,
         read: impl FnOnce(&mut dyn RowSource) -> T,
     ) -> T {
-        match self.intake.check_range_tombstone_not_lost(state) {
+        match self.intake.check_is_readable(state) {
             Ok(()) => read(&mut self.reader().locked_region_rows(state)),
             failed => read(&mut EmptyRowSource(failed)),
         }

@@ -48,6 +48,8 @@ pub struct RegionState {
     /// Set while rows hidden by the range tombstone remain to be purged. Once this ticket is committed, all those rows have
     /// reached the store, where the purge can find them.
     pub(crate) hidden_until: Option<CommitTicket>,
+    /// The commit of the last change that did not wait for this store to be confirmed: a committed step, or a peer's delta.
+    pub(crate) last_confirmed: CommitTicket,
     pub(crate) feeds: RegionFeeds,
     /// The actor that issues dots here; `None` in a record of the old format.
     pub(crate) actor: Option<ActorId>,
@@ -360,6 +362,7 @@ impl RegionState {
             applied: Clock::new(),
             clear: self.clear.clone(),
             hidden_until: self.hidden_until,
+            last_confirmed: self.last_confirmed,
             feeds: self.feeds.clone(),
             actor: self.actor,
             counter: self.counter,
@@ -438,6 +441,7 @@ impl RegionState {
             .merge_back(split_part.pending.get_mut());
         self.ranks.get_mut().merge_back(split_part.ranks.get_mut());
         self.last = self.last.max(split_part.last);
+        self.last_confirmed = self.last_confirmed.max(split_part.last_confirmed);
         self.tombstones.merge_back(&mut split_part.tombstones);
         self.ended.append(&mut split_part.ended);
         self.syncs_in_flight

@@ -87,6 +87,23 @@ fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
 }
 
 #[test]
+fn region_refuses_reads_after_a_confirmed_write_fails_to_commit() {
+    let ((_, peer), (store, replica)) = (new(9), new(1));
+    apply(&replica, &set(&peer, "k", "old"));
+    store.fail_writes("no space left");
+    replica.apply(&set(&peer, "k", "new"), 0, false).unwrap();
+    let read_across_failure = replica.with_region_view(REGION, 0, |view| {
+        replica.committer.commit_pending();
+        view.string_bytes(b"k")
+    });
+    assert!(no_writes(read_across_failure));
+    assert!(no_writes(replica.reader().read_cell(REGION, &row("k"))));
+    assert!(no_writes(
+        replica.reader().scan_keys(REGION, 0, 10, 0, None)
+    ));
+}
+
+#[test]
 fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes() {
     let (_, peer) = new(9);
     let delta = set(&peer, "theirs", "x");

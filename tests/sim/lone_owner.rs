@@ -1,4 +1,4 @@
-//! With two owners and R = 1, one of them may serve reads alone, but not past an intent that it has not applied.
+//! An owner may serve reads alone, as one of two with R = 1 or as the only one, but not past a step that it has not applied.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -58,4 +58,32 @@ fn a_coordinator_that_is_no_owner_does_not_read_past_the_intent_of_the_only_one(
         assert_eq!(say(owners[1], &[b"GET", b"a"]).await, Reply::bulk("new"));
         world.end();
     });
+}
+
+#[test]
+fn the_only_owner_does_not_read_past_a_confirmed_write_that_its_disk_has_failed_to_apply() {
+    for seed in 0..10 {
+        simulate(async move {
+            let world = started(config(2, 1, 1), seed).await;
+            let (db, partition) = (Db(0), world.config.partitions.of_key(b"a"));
+            let owner = world.owners_of(Region { db, partition })[0];
+            let say = async |words: &[&[u8]]| ask(&world, owner, db, words).await.reply;
+            assert_eq!(say(&[b"SET", b"a", b"old"]).await, Reply::ok());
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(say(&[b"SET", b"a", b"new"]).await, Reply::ok());
+            world.break_disk(owner);
+            for _ in 0..20 {
+                assert_ne!(say(&[b"GET", b"a"]).await, Reply::bulk("old"));
+                assert_ne!(
+                    say(&[b"MGET", b"a"]).await,
+                    Reply::array([Reply::bulk("old")])
+                );
+                sleep(Duration::from_millis(5)).await;
+            }
+            world.repair_disk(owner);
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(say(&[b"GET", b"a"]).await, Reply::bulk("new"));
+            world.end();
+        });
+    }
 }

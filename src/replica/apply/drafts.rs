@@ -87,7 +87,7 @@ impl RowWriter<'_> {
         let (region, dots) = (part.region, (part.actor, part.counters));
         (state.effort).add_processed_rows(count_rows(&part.keys), self.long_work)?;
         let (updates, gained) = self.to_updates(state, region, part.keys, &dots, true)?;
-        self.apply_updates(state, region, updates, gained, None)?;
+        state.last_confirmed = self.apply_updates(state, region, updates, gained, None)?;
         (state.applied).add_interval(dots.0, *dots.1.start(), *dots.1.end());
         Ok(None)
     }

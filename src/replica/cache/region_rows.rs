@@ -16,6 +16,7 @@ use super::row_cache::{
     RowCache, decode_into_scratch, decode_zero_copy, read_encoded_cell_or_empty,
     without_tombstoned_versions,
 };
+use crate::intake::latest_readable_ticket;
 use crate::long_work::{LongWorkRegistry, ROW_BYTES};
 use crate::pages::LargeValueStore;
 use crate::region::RegionState;
@@ -164,10 +165,11 @@ impl<'a> RegionRows<'a> {
         let head = RowKey::head_of(row_prefix).unwrap_or_default();
         // Nothing is cached after a failed commit, so each lookup would read the whole key again.
         if self.cache.has_commit_failed() {
+            self.latest_readable_ticket()?;
             return Ok((read_encoded_cell_or_empty(self.store, &head)?, None));
         }
-        let is_edited =
-            (self.state.pending.borrow()).may_have_edits_of(&head, self.cache.committed());
+        let is_edited = (self.state.pending.borrow())
+            .may_have_edits_of(&head, self.cache.committer().committed());
         let Some(key) = self.store.get_key(&head)? else {
             return Ok((Bytes::new(), None));
         };
@@ -179,9 +181,14 @@ impl<'a> RegionRows<'a> {
     }
 
     fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
-        let latest = self.cache.latest_readable_ticket();
+        let latest = self.latest_readable_ticket()?;
         let pending = self.state.pending.borrow_mut().get(row, latest);
         pending.map_or_else(|| read_encoded_cell_or_empty(self.store, row), Ok)
+    }
+
+    /// A commit may fail while the region is locked, so each read of the store checks anew.
+    fn latest_readable_ticket(&self) -> Result<CommitTicket, Fault> {
+        latest_readable_ticket(self.cache.committer(), self.state)
     }
 
     #[inline]

@@ -169,11 +169,11 @@ impl RowCache {
 
     /// Caches a head row that was submitted to storage with `ticket`, under the hash of its key.
     pub(crate) fn put_head(&self, hash: u128, head: HeadRowToCache, ticket: CommitTicket) {
-        let (stored, mut former) = (head.stored, None);
+        let (stored, mut former) = (head.stored, CachedKey::default());
         self.modify_shard(self.shard(hash), |table| {
             table.upsert_with(hash, ticket, |key| former = key.put_head(head))
         });
-        if let Some(CachedKey::Decoded(decoded)) = former
+        if let CachedKey::Decoded(decoded) = former
             && decoded.1.memory_bytes() > MAX_INLINE_FREE_BYTES
         {
             self.garbage.lock().push(decoded.1);
@@ -404,13 +404,8 @@ impl RowCache {
         self.committer.has_failed()
     }
 
-    /// Returns the ticket of the latest write that reads may see.
-    pub(super) fn latest_readable_ticket(&self) -> CommitTicket {
-        if self.has_commit_failed() {
-            self.committer.committed()
-        } else {
-            CommitTicket(u64::MAX)
-        }
+    pub(super) fn committer(&self) -> &Committer {
+        &self.committer
     }
 
     /// Returns a key's latest submitted head row, including versions that range tombstones hide, or `None` on a miss. `row_prefix` is
@@ -439,10 +434,6 @@ impl RowCache {
             self.count_hit();
         }
         Ok(cell)
-    }
-
-    pub(super) fn committed(&self) -> CommitTicket {
-        self.committer.committed()
     }
 
     pub(super) fn count_hit(&self) {

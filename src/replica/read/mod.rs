@@ -109,7 +109,7 @@ impl<'a> RowReader<'a> {
         let Some(state) = self.regions.lock_existing_for_keys(region, &keys)? else {
             return Ok(Arc::default());
         };
-        self.intake.check_range_tombstone_not_lost(&state)?;
+        self.intake.check_is_readable(&state)?;
         self.locked_region_rows(&state).read_row(row)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{RowReader, row_bounds};
-use crate::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
+use crate::cache::row_cache::{decode_into_scratch, without_tombstoned_versions};
 use crate::expiry_index::head_deadline;
 use crate::region::{RegionState, token_span, tokens_of_leaf};
 use redynamo_base::id::Region;
@@ -14,7 +14,7 @@ use redynamo_base::kind::Kind;
 use redynamo_causality::{Cell, Clock};
 use redynamo_model::draft::Remnant;
 use redynamo_model::key_reader::kind_of_head;
-use redynamo_model::{Fault, RowKey, RowSource};
+use redynamo_model::{Fault, PeekedCell, RowKey, RowSource};
 use redynamo_ring::slot::Token;
 use redynamo_storage::Space;
 
@@ -184,7 +184,7 @@ impl RowReader<'_> {
                 let Some(state) = self.regions.lock_existing(region) else {
                     return Ok(());
                 };
-                self.intake.check_range_tombstone_not_lost(&state)?;
+                self.intake.check_is_readable(&state)?;
                 state.clear.clone()
             }
         };
@@ -199,7 +199,7 @@ impl RowReader<'_> {
                 raw,
                 clear.as_ref(),
             ) {
-                Ok((parts, cell)) => each(parts.token, parts.key, &cell),
+                Ok((parts, cell)) => each(parts.token, parts.key, cell.cell()),
                 Err(error) => {
                     failed = Some(error);
                     ControlFlow::Break(())
@@ -217,19 +217,21 @@ impl RowReader<'_> {
         row: &[u8],
         raw: &[u8],
         range_tombstone: Option<&Clock>,
-    ) -> Result<(RowKey, Arc<Cell>), Fault> {
+    ) -> Result<(RowKey, PeekedCell), Fault> {
         let row = Bytes::copy_from_slice(row);
         let parts = RowKey::decode(row.clone())
             .map_err(|error| Fault::Store(format!("invalid row key: {error}")))?;
-        let cell = Arc::new(copy_and_decode_cell(raw)?);
-        match (range_tombstone, cell.summary()) {
+        let cell = decode_into_scratch(raw)?;
+        let shown = match (range_tombstone, cell.summary()) {
+            (None, _) => return Ok((parts, PeekedCell::Own(cell))),
             // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
             // instead.
             (Some(_), Some(_)) => match locked_state {
-                Some(state) => Ok((parts, self.locked_region_rows(state).read_row(&row)?)),
-                None => Ok((parts, self.read_cell(region, &row)?)),
+                Some(state) => self.locked_region_rows(state).read_row(&row)?,
+                None => self.read_cell(region, &row)?,
             },
-            (range_tombstone, _) => Ok((parts, without_tombstoned_versions(cell, range_tombstone))),
-        }
+            (Some(_), None) => without_tombstoned_versions(Arc::new(cell), range_tombstone),
+        };
+        Ok((parts, PeekedCell::Shared(shown)))
     }
 }

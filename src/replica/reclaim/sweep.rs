@@ -115,7 +115,7 @@ impl Reclaimer<'_> {
             }
             if self.has_expired_fields(region, &key, now)? {
                 let state = self.regions.lock_unless_script_busy(region)?;
-                self.intake.check_range_tombstone_not_lost(&state)?;
+                self.intake.check_is_readable(&state)?;
                 let mut rows = self.reader.locked_region_rows(&state);
                 let mut view = view_of(&mut rows, self.sealer, region.db, now);
                 let fields = view.fields_past_deadline(&key, Kind::Hash, PAGE_ROWS as u64)?;

@@ -86,9 +86,7 @@ impl<'a> HeldRegions<'a> {
             self.contended.get_or_insert(region);
             return Err(Fault::Stopped);
         };
-        self.evaluator
-            .intake
-            .check_range_tombstone_not_lost(&state)?;
+        self.evaluator.intake.check_is_readable(&state)?;
         self.states.insert(region, state);
         self.entered.push(region);
         Ok(())

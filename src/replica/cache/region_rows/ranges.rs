@@ -233,8 +233,10 @@ impl RegionRows<'_> {
             } else {
                 self.store.iter_range(Space::Data, &scan.from, &scan.to)
             };
-            merge_pending(stored, self.uncommitted_rows_in(&scan), scan.descends)
+            let pending = self.uncommitted_rows_in(&scan);
+            pending.map(|pending| merge_pending(stored, pending, scan.descends))
         });
+        let rest = rest.transpose()?;
         let state = self.state;
         let clear = state.clear.clone();
         let hides = head.tombstoned_dots().map(Cow::into_owned);
@@ -370,20 +372,17 @@ impl RegionRows<'_> {
             read.end_at(next.clone());
         }
         let stored = page.rows.into_iter().map(Ok);
-        let rows = merge_pending(stored, self.uncommitted_rows_in(&read), scan.descends);
+        let rows = merge_pending(stored, self.uncommitted_rows_in(&read)?, scan.descends);
         Ok((rows.collect::<Result<_, _>>()?, next))
     }
 
-    fn uncommitted_rows_in(&self, scan: &RangeScan) -> Vec<StoredRow> {
-        let mut pending = self.state.pending.borrow_mut().range(
-            &scan.from,
-            &scan.to,
-            self.cache.latest_readable_ticket(),
-        );
+    fn uncommitted_rows_in(&self, scan: &RangeScan) -> Result<Vec<StoredRow>, Fault> {
+        let latest = self.latest_readable_ticket()?;
+        let mut pending = (self.state.pending.borrow_mut()).range(&scan.from, &scan.to, latest);
         if scan.descends {
             pending.reverse();
         }
-        pending
+        Ok(pending)
     }
 
     /// Decodes rows of the key whose head row is `head`, omitting versions that range tombstones hide.
