@@ -31,7 +31,7 @@ const PREFIX: &str = "store-";
 /// Replaces the `NODE` file, a spare copy of the node's metadata rows.
 pub fn write_node_rows(dir: &Path, rows: &[Change]) -> io::Result<()> {
     let mut frame = BytesMut::new();
-    segment::put_frame(&mut frame, 0, 0, 0, rows);
+    segment::put_frame(&mut frame, 0, 0, 0, (rows, &[]));
     replace_file(dir, NODE_TEMP_FILE, NODE_FILE, &frame)
 }
 

@@ -166,6 +166,11 @@ impl Store for ClosableStore {
         self.with_store(|store| store.raise_format())
     }
 
+    fn is_format_raised(&self) -> bool {
+        self.with_store(|store| Ok(store.is_format_raised()))
+            .unwrap_or(false)
+    }
+
     fn begin_flush(&self) {
         if let Some(open) = self.inner.load().as_ref() {
             open.store.begin_flush();

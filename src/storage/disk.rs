@@ -46,7 +46,7 @@ use super::disk_waits::DiskWaits;
 use super::edits::{key_of_row, one_change_per_row, row_of, split_element_row};
 use super::format::{DataDir, FORMAT_VERSION, Fingerprint, OpenError, boot_id};
 use super::memtable::Memtable;
-use super::segment;
+use super::segment::AppendedRows;
 use super::span::Span;
 use super::staged::{self, Stage, StagedFile};
 use super::tables::{FlushStep, Tables, damaged_store};
@@ -314,7 +314,7 @@ impl Store for DiskStore {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        self.shared.append(&self.prepare(batch)?)?;
+        (self.shared).append(&self.prepare(batch)?, self.is_format_raised())?;
         self.make_durable(durability)
     }
 
@@ -358,7 +358,7 @@ impl Store for DiskStore {
     }
 
     fn raise_format(&self) -> Result<(), StoreError> {
-        if self.dir.format() != FORMAT_VERSION {
+        if !self.is_format_raised() {
             let cannot = |error| StoreError::Failed(format!("{error}").into());
             self.dir.set_format(FORMAT_VERSION).map_err(cannot)?;
             tracing::info!(
@@ -366,6 +366,10 @@ impl Store for DiskStore {
             );
         }
         Ok(())
+    }
+
+    fn is_format_raised(&self) -> bool {
+        self.dir.format() == FORMAT_VERSION
     }
 
     fn begin_flush(&self) {
@@ -461,13 +465,13 @@ impl std::fmt::Debug for DiskStore {
 }
 
 impl Shared {
-    fn append(&self, batch: &[Change]) -> Result<(), StoreError> {
+    fn append(&self, batch: &[Change], may_repeat: bool) -> Result<(), StoreError> {
         self.check_not_failed()?;
         let mut writer = self.wal.writer();
         if self.is_segment_full(&writer) {
             self.seal_segment(&mut writer)?;
         }
-        self.queue_for_memtable(self.append_to_wal(&mut writer, batch)?);
+        self.queue_for_memtable(self.append_to_wal(&mut writer, batch, may_repeat)?);
         Ok(())
     }
 
@@ -479,8 +483,8 @@ impl Shared {
             self.seal_segment(&mut writer)?;
         }
         batch.insert(0, file.wal_reference());
-        let (rows, mut written) = (self.append_to_wal(&mut writer, &batch)?, Vec::new());
-        segment::read_rows(&rows, |space, row| written.push((space, row)))
+        let (rows, mut written) = (self.append_to_wal(&mut writer, &batch, false)?, Vec::new());
+        rows.read(|space, row| written.push((space, row)))
             .map_err(|e| self.fail(format!("cannot read the journal's rows: {e}")))?;
         self.wal.add_staged_bytes(&mut writer, file.bytes);
         file.memtable.put_all(written.into_iter().skip(1));
@@ -489,10 +493,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Appends a batch to the WAL and returns its encoded rows.
-    fn append_to_wal(&self, writer: &mut Writer, batch: &[Change]) -> Result<Bytes, StoreError> {
+    fn append_to_wal(
+        &self,
+        writer: &mut Writer,
+        batch: &[Change],
+        may_repeat: bool,
+    ) -> Result<AppendedRows, StoreError> {
         self.wal
-            .append(writer, batch)
+            .append(writer, batch, may_repeat)
             .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))
     }
 

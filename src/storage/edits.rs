@@ -187,7 +187,7 @@ impl EditList {
     }
 
     /// Wraps bytes that [`EditList::bytes`] returned.
-    pub(crate) fn from_bytes(bytes: Bytes) -> EditList {
+    pub fn from_bytes(bytes: Bytes) -> EditList {
         EditList(bytes)
     }
 
@@ -211,6 +211,11 @@ impl EditList {
 
     pub fn is_empty(&self) -> bool {
         self.0.len() <= 1
+    }
+
+    /// Returns whether the list replaces all elements without naming those that it removes.
+    pub(crate) fn has_implied_removals(&self) -> bool {
+        self.is_whole() && self.split_removals().0.is_empty()
     }
 
     /// Returns all elements that the key has afterwards, if this is a short whole list.
@@ -337,7 +342,7 @@ impl Change {
     }
 }
 
-/// Replaces each edit list by a change for each of its rows.
+/// Replaces each edit list by a change for each of its rows. A whole list must name the rows that it removes.
 pub fn one_change_per_row(batch: Batch) -> Batch {
     let mut rows = Vec::with_capacity(batch.len());
     for change in batch {

@@ -360,6 +360,11 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether the store may hold what the former release cannot read.
+    fn is_format_raised(&self) -> bool {
+        true
+    }
+
     /// Starts flushing the current WAL segment to tables even though it is not full.
     fn begin_flush(&self) {}
 

@@ -16,6 +16,8 @@ use super::{
     Batch, BlobWriter, Blobs, Change, Durability, Fingerprint, RangeResult, Space, Store,
     StoreError, StoreUsage, Visitor,
 };
+use redynamo_model::RowKey;
+use redynamo_model::row::next_row_key;
 
 /// A [`Store`] in memory into which tests can inject disk faults.
 #[derive(Debug, Default)]
@@ -358,14 +360,18 @@ fn rows_between<'a>(
 }
 
 fn apply(rows: &mut Rows, batch: Batch) {
-    for Change {
-        space, key, value, ..
-    } in one_change_per_row(batch)
-    {
-        let rows = &mut rows[space as usize];
-        match value {
-            Some(value) => drop(rows.insert(key, value)),
-            None => drop(rows.remove(&key)),
+    for change in batch {
+        let rows = &mut rows[change.space as usize];
+        // A list that names removals must name them all, since a store of the former format has nothing else to go by.
+        if (change.edit_list()).is_some_and(|list| list.has_implied_removals()) {
+            let elements = next_row_key(&change.key)..RowKey::key_upper_bound(&change.key);
+            rows.extract_if(elements, |_, _| true).for_each(drop);
+        }
+        for Change { key, value, .. } in one_change_per_row(vec![change]) {
+            match value {
+                Some(value) => drop(rows.insert(key, value)),
+                None => drop(rows.remove(&key)),
+            }
         }
     }
 }

@@ -4,11 +4,16 @@
 //! segment  magic 8 · version 4 · number 8 · salt 8 · boot id 16 · xxh3 8        then frames (all sizes in bytes)
 //! frame    xxh3 8 · magic 4 · length 8 · sequence 8 · last synced sequence 8    then `length` bytes of rows
 //! row      keyspace 1 (+ 0x80: a tombstone, + 0x40: an edit list) · key length 2 · value length 4 · key · value
+//! repeat   the same, + 0x20, with an offset of 4 bytes in place of the key and the value
 //! ```
+//!
+//! A repeat's key and value lie together at that offset, in an earlier frame of the same segment.
 //!
 //! Integers are big-endian. A frame's checksum covers the rest of the frame and is seeded with the segment's random salt, so a
 //! client cannot forge a frame inside a value. Sequence numbers are consecutive across segments. `synced` is the last frame that
 //! was durable when this frame was written; recovery uses it to decide whether a power cut can explain a missing frame.
+
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use memchr::memmem;
@@ -34,6 +39,35 @@ pub(super) const ROW_HEADER_BYTES: usize = 7;
 const CHECKSUM_BYTES: usize = 8;
 const TOMBSTONE_FLAG: u8 = 0x80;
 const EDIT_LIST_FLAG: u8 = 0x40;
+const REPEAT_FLAG: u8 = 0x20;
+
+/// A change whose key and value the segment already holds.
+#[derive(Debug)]
+pub(super) struct Repeat {
+    /// Its position in the batch.
+    pub(super) change: usize,
+    pub(super) offset: u32,
+    /// The key and the value at that offset.
+    pub(super) bytes: Bytes,
+}
+
+/// The encoded rows of a frame that was just written, and its repeats.
+#[derive(Debug)]
+pub(super) struct AppendedRows {
+    pub(super) encoded: Bytes,
+    pub(super) repeats: Vec<Repeat>,
+}
+
+impl AppendedRows {
+    pub(super) fn size_bytes(&self) -> usize {
+        self.encoded.len() + self.repeats.iter().map(|it| it.bytes.len()).sum::<usize>()
+    }
+
+    pub(super) fn read(self, each: impl FnMut(Space, Row)) -> Decoded<()> {
+        let mut repeats = self.repeats.into_iter();
+        read_rows_and_repeats(&self.encoded, |_| Some(repeats.next()?.bytes), each)
+    }
+}
 
 /// The header of a WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,11 +126,24 @@ impl Header {
     }
 }
 
+/// Pairs each change with its repeat, if it is one.
+pub(super) fn with_repeats<'a>(
+    changes: &'a [Change],
+    repeats: &'a [Repeat],
+) -> impl Iterator<Item = (&'a Change, Option<&'a Repeat>)> {
+    let mut repeats = repeats.iter().peekable();
+    let changes = changes.iter().enumerate();
+    changes.map(move |(at, change)| (change, repeats.next_if(|it| it.change == at)))
+}
+
+pub(super) fn row_len(change: &Change, repeat: Option<&Repeat>) -> usize {
+    let content = repeat.map_or(change.size_bytes(), |it| size_of_val(&it.offset));
+    ROW_HEADER_BYTES.saturating_add(content)
+}
+
 /// Returns the size of the frame that encodes `changes`.
-pub(super) fn frame_len(changes: &[Change]) -> usize {
-    let rows = changes
-        .iter()
-        .map(|change| ROW_HEADER_BYTES.saturating_add(change.size_bytes()));
+pub(super) fn frame_len(changes: &[Change], repeats: &[Repeat]) -> usize {
+    let rows = with_repeats(changes, repeats).map(|(change, repeat)| row_len(change, repeat));
     rows.fold(FRAME_HEADER_BYTES, usize::saturating_add)
 }
 
@@ -106,32 +153,30 @@ pub(super) fn put_frame(
     salt: u64,
     sequence: u64,
     synced: u64,
-    changes: &[Change],
+    (changes, repeats): (&[Change], &[Repeat]),
 ) {
     out.put_u64(0);
     out.put_slice(&FRAME_MAGIC);
-    out.put_u64(frame_len(changes).saturating_sub(FRAME_HEADER_BYTES) as u64);
+    out.put_u64(frame_len(changes, repeats).saturating_sub(FRAME_HEADER_BYTES) as u64);
     out.put_u64(sequence);
     out.put_u64(synced);
-    for Change {
-        space,
-        key,
-        value,
-        is_edit_list,
-    } in changes
-    {
-        let flag = match value {
+    for (change, repeat) in with_repeats(changes, repeats) {
+        let flag = match change.value {
             None => TOMBSTONE_FLAG,
-            Some(_) if *is_edit_list => EDIT_LIST_FLAG,
+            Some(_) if change.is_edit_list => EDIT_LIST_FLAG,
             Some(_) => 0,
         };
-        let mut header = [*space as u8 | flag; 7];
-        let value = value.as_deref().unwrap_or_default();
-        header[1..3].copy_from_slice(&(key.len() as u16).to_be_bytes());
+        let mut header = [change.space as u8 | flag | repeat.map_or(0, |_| REPEAT_FLAG); 7];
+        let value = change.value.as_deref().unwrap_or_default();
+        header[1..3].copy_from_slice(&(change.key.len() as u16).to_be_bytes());
         header[3..].copy_from_slice(&(value.len() as u32).to_be_bytes());
         out.extend_from_slice(&header);
-        out.extend_from_slice(key);
-        out.extend_from_slice(value);
+        if let Some(repeat) = repeat {
+            out.put_u32(repeat.offset);
+        } else {
+            out.extend_from_slice(&change.key);
+            out.extend_from_slice(value);
+        }
     }
     let sum = xxh3_64_with_seed(out.get(CHECKSUM_BYTES..).unwrap_or_default(), salt);
     if let Some(place) = out.first_chunk_mut() {
@@ -190,29 +235,43 @@ pub(super) fn find_frame(segment: &Bytes, from: usize, salt: u64) -> Option<(usi
     })
 }
 
-/// Calls `each` with the rows of a frame, in order. They share the frame's memory.
-pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decoded<()> {
+/// Calls `each` with the rows of a frame that stands alone, in order. They share the frame's memory.
+pub(super) fn read_rows(rows: &Bytes, each: impl FnMut(Space, Row)) -> Decoded<()> {
+    read_rows_and_repeats(rows, |_| None, each)
+}
+
+/// Like [`read_rows`], for a frame of a segment. `earlier` returns the bytes of that segment for each repeat in turn.
+pub(super) fn read_rows_and_repeats(
+    rows: &Bytes,
+    mut earlier: impl FnMut(Range<usize>) -> Option<Bytes>,
+    mut each: impl FnMut(Space, Row),
+) -> Decoded<()> {
     let mut at = 0;
     while let Some([kind, k0, k1, v0, v1, v2, v3]) = rows
         .get(at..)
         .and_then(<[u8]>::first_chunk::<ROW_HEADER_BYTES>)
     {
         let space = Space::ALL
-            .get(usize::from(kind & !(TOMBSTONE_FLAG | EDIT_LIST_FLAG)))
+            .get(usize::from(
+                kind & !(TOMBSTONE_FLAG | EDIT_LIST_FLAG | REPEAT_FLAG),
+            ))
             .ok_or(DecodeError::Unknown("space"))?;
         let key_len = u16::from_be_bytes([*k0, *k1]);
         let value_len = u32::from_be_bytes([*v0, *v1, *v2, *v3]) as usize;
         let begin = at + ROW_HEADER_BYTES;
-        let end = begin
-            .saturating_add(usize::from(key_len))
-            .saturating_add(value_len);
-        if end > rows.len() {
-            return Err(DecodeError::Truncated);
-        }
-        let row = Row::new(rows.slice(begin..end), key_len, kind & TOMBSTONE_FLAG != 0);
+        let len = usize::from(key_len).saturating_add(value_len);
+        let both = if kind & REPEAT_FLAG == 0 {
+            at = begin.saturating_add(len);
+            (at <= rows.len()).then(|| rows.slice(begin..at))
+        } else {
+            at = begin + size_of::<u32>();
+            let offset = rows[begin..].first_chunk().copied().map(u32::from_be_bytes);
+            offset.and_then(|it| earlier(it as usize..(it as usize).saturating_add(len)))
+        };
+        let both = both.ok_or(DecodeError::Truncated)?;
+        let row = Row::new(both, key_len, kind & TOMBSTONE_FLAG != 0);
         let is_list = kind & EDIT_LIST_FLAG != 0;
         each(*space, if is_list { row.into_edit_list() } else { row });
-        at = end;
     }
     if at == rows.len() {
         Ok(())
@@ -243,8 +302,8 @@ mod tests {
 
     fn encoded(salt: u64, sequence: u64, changes: &[Change]) -> Bytes {
         let mut out = BytesMut::new();
-        put_frame(&mut out, salt, sequence, 3, changes);
-        assert_eq!(out.len(), frame_len(changes));
+        put_frame(&mut out, salt, sequence, 3, (changes, &[]));
+        assert_eq!(out.len(), frame_len(changes, &[]));
         out.freeze()
     }
 

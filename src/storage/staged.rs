@@ -49,8 +49,8 @@ impl StagedFile {
     /// Writes a validated batch to a new file in `dir`.
     pub(crate) fn write(dir: &Path, batch: Batch) -> io::Result<StagedFile> {
         let number = RandomState::new().hash_one(batch.len());
-        let mut frame = BytesMut::with_capacity(segment::frame_len(&batch));
-        segment::put_frame(&mut frame, number, 0, 0, &batch);
+        let mut frame = BytesMut::with_capacity(segment::frame_len(&batch, &[]));
+        segment::put_frame(&mut frame, number, 0, 0, (&batch, &[]));
         drop(batch);
         let (frame, path) = (frame.freeze(), path_of(dir, number));
         let written = File::create_new(&path).and_then(|mut file| {

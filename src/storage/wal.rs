@@ -21,9 +21,12 @@
 //! This write-ahead log replaces fjall's write path, which costs 2.5 to 5 µs a row, syncs under the lock that all
 //! writes need, sleeps in the caller under back-pressure, and silently truncates its log at the first bad frame.
 
+mod repeats;
+
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,12 +36,13 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 
+use self::repeats::RepeatFinder;
 use super::Change;
 use super::damage::is_data_loss;
 use super::file_check::BadFile;
 use super::format::{OpenError, parse_file_names, sync_dir};
 use super::memtable::Memtable;
-use super::segment::{self, HEADER_BYTES, Header};
+use super::segment::{self, AppendedRows, HEADER_BYTES, Header};
 use super::staged;
 use redynamo_base::metrics;
 
@@ -82,6 +86,9 @@ struct Segment {
     file: Arc<File>,
     number: u64,
     salt: u64,
+    /// The size of the file, without that of a staged batch.
+    file_len: u64,
+    repeats: RepeatFinder,
 }
 
 /// A full or recovered WAL segment that awaits flushing.
@@ -133,22 +140,39 @@ impl Wal {
         self.writer.try_lock()
     }
 
-    /// Appends a frame and returns its encoded rows, for [`segment::read_rows`]. After an error, recovery may or may not find the
-    /// frame.
-    pub(crate) fn append(&self, writer: &mut Writer, changes: &[Change]) -> io::Result<Bytes> {
-        let len = segment::frame_len(changes);
+    /// Appends a frame, to which later ones may refer if `may_repeat`. After an error, recovery may or may not find the frame.
+    pub(crate) fn append(
+        &self,
+        writer: &mut Writer,
+        changes: &[Change],
+        may_repeat: bool,
+    ) -> io::Result<AppendedRows> {
+        let repeats = writer.segment.repeats.find(changes);
+        let len = segment::frame_len(changes, &repeats);
         if writer.block.capacity() < len {
             writer.block = BytesMut::with_capacity(len.max(BLOCK_BYTES));
         }
         let (salt, sequence) = (writer.segment.salt, writer.sequence.saturating_add(1));
         let synced = self.synced.load(Ordering::Acquire);
-        segment::put_frame(&mut writer.block, salt, sequence, synced, changes);
+        segment::put_frame(
+            &mut writer.block,
+            salt,
+            sequence,
+            synced,
+            (changes, &repeats),
+        );
         let frame = writer.block.split().freeze();
         (&*writer.segment.file).write_all(&frame)?;
+        let segment = &mut writer.segment;
+        if may_repeat {
+            (segment.repeats).add_frame((&frame, segment.file_len), changes, &repeats);
+        }
+        segment.file_len = segment.file_len.saturating_add(len as u64);
         writer.sequence = sequence;
         writer.len = writer.len.saturating_add(len as u64);
         self.len.store(writer.len, Ordering::Relaxed);
-        Ok(frame.slice(segment::FRAME_HEADER_BYTES.min(frame.len())..))
+        let encoded = frame.slice(segment::FRAME_HEADER_BYTES.min(frame.len())..);
+        Ok(AppendedRows { encoded, repeats })
     }
 
     /// Switches to the spare segment or a new one. Returns the end position and size of the previous segment.
@@ -297,7 +321,13 @@ impl Segment {
         file.sync_all()?;
         sync_dir(dir)?;
         let file = Arc::new(file);
-        Ok(Segment { file, number, salt })
+        Ok(Segment {
+            file,
+            number,
+            salt,
+            file_len: HEADER_BYTES as u64,
+            repeats: RepeatFinder::default(),
+        })
     }
 }
 
@@ -463,7 +493,8 @@ fn replay(dir: &Path, found: &FoundSegment, last: &mut u64) -> io::Result<(Seale
         if frame.sequence != last.saturating_add(1) {
             break;
         }
-        segment::read_rows(&frame.rows, |space, row| {
+        let earlier = |range: Range<usize>| (range.end <= at).then(|| found.raw.slice(range));
+        segment::read_rows_and_repeats(&frame.rows, earlier, |space, row| {
             match staged::referenced_file(space, &row) {
                 Some(number) => {
                     staged = Some(number);

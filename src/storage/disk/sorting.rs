@@ -5,12 +5,11 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Shared;
 use super::layers::Layers;
-use crate::segment;
+use crate::segment::AppendedRows;
 
 /// The size of queued WAL frames at which the background thread is woken to insert their rows into the memtable.
 const WAKE_THRESHOLD_BYTES: usize = 128 << 10;
@@ -21,7 +20,7 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// The WAL frames that have been appended, but whose rows are not yet inserted into the memtable.
 #[derive(Default)]
 pub(super) struct UnsortedFrames {
-    frames: Mutex<Vec<Bytes>>,
+    frames: Mutex<Vec<AppendedRows>>,
     /// The total size of `frames`, changed only under its lock.
     bytes: AtomicUsize,
     /// Signalled when the queue reaches `WAKE_THRESHOLD_BYTES`. Used with the store's `stopping` mutex.
@@ -30,10 +29,10 @@ pub(super) struct UnsortedFrames {
 
 impl Shared {
     /// Queues a frame's rows for insertion into the memtable. The caller holds the WAL writer lock.
-    pub(super) fn queue_for_memtable(&self, rows: Bytes) {
-        let mut frames = self.unsorted.frames.lock();
-        let before = self.unsorted.bytes.fetch_add(rows.len(), Ordering::SeqCst);
-        let bytes = before + rows.len();
+    pub(super) fn queue_for_memtable(&self, rows: AppendedRows) {
+        let (added, mut frames) = (rows.size_bytes(), self.unsorted.frames.lock());
+        let before = self.unsorted.bytes.fetch_add(added, Ordering::SeqCst);
+        let bytes = before + added;
         frames.push(rows);
         drop(frames);
         if bytes > MAX_QUEUED_BYTES {
@@ -62,7 +61,7 @@ impl Shared {
         drop(queued);
         let mut rows = Vec::new();
         for frame in frames {
-            if let Err(error) = segment::read_rows(&frame, |space, row| rows.push((space, row))) {
+            if let Err(error) = frame.read(|space, row| rows.push((space, row))) {
                 self.fail(format!("cannot read the journal's rows: {error}"));
             }
         }

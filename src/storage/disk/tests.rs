@@ -70,6 +70,38 @@ fn eventually(store: &DiskStore, what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
+#[test]
+fn a_row_within_a_logged_intent_is_not_logged_again_unless_it_differs_or_the_segment_has_ended() {
+    let (tmp, value) = (tempfile::tempdir().unwrap(), "v".repeat(1_000));
+    let intent = Bytes::from(format!("..a{value}b{value}c{value}d{value}"));
+    let store = with_large_segments(tmp.path());
+    let bytes_for = |store: &DiskStore, space, key, value: Bytes| {
+        let (before, batch) = (store.shared.wal.len(), vec![Change::put(space, key, value)]);
+        store.write(batch, Durability::Buffered).unwrap();
+        store.shared.wal.len() - before
+    };
+    let key = |number: usize| intent.slice(2 + 1_001 * number..).slice(..1);
+    let (same, other) = (Bytes::from(value), Bytes::from("w".repeat(1_000)));
+    bytes_for(&store, Space::Node, "intent".into(), intent.clone());
+    assert!(bytes_for(&store, Space::Data, key(0), same.clone()) < 100);
+    assert!(bytes_for(&store, Space::Data, key(1), other.clone()) > 1_000);
+    store.begin_flush();
+    assert!(bytes_for(&store, Space::Data, key(2), same.clone()) > 1_000);
+    bytes_for(&store, Space::Node, "intent".into(), intent.clone());
+    assert!(bytes_for(&store, Space::Data, key(3), same.clone()) < 100);
+
+    let values = [same.clone(), other, same.clone(), same];
+    let expected = Vec::from_iter((0..4).map(key).zip(values));
+    assert_eq!(all(&store, Space::Data), expected);
+    drop(store);
+    assert_eq!(all(&with_large_segments(tmp.path()), Space::Data), expected);
+
+    DiskStore::downgrade(tmp.path(), SMALL, |_| ()).unwrap();
+    let former = with_large_segments(tmp.path());
+    bytes_for(&former, Space::Node, "intent".into(), intent.clone());
+    assert!(bytes_for(&former, Space::Data, key(0), expected[0].1.clone()) > 1_000);
+}
+
 /// Waits until all sealed segments are flushed.
 fn flushed(store: &DiskStore) {
     eventually(store, "flushed", || store.usage().flushes_pending == 0);

@@ -42,7 +42,7 @@ fn append(wal: &Wal, numbers: std::ops::Range<u8>) {
 
 fn append_one(wal: &Wal, number: u8) -> io::Result<()> {
     let change = Change::put(Space::Data, vec![number], vec![number; 3]);
-    wal.append(&mut wal.writer(), &[change]).map(drop)
+    wal.append(&mut wal.writer(), &[change], true).map(drop)
 }
 
 fn rotate(wal: &Wal) -> FlushPosition {
@@ -324,7 +324,7 @@ fn frame_embedded_in_a_value_is_not_replayed() {
     let other = Place::new();
     let wal = other.begin(&RecoveredWal::none());
     let change = Change::put(Space::Data, "k", frame);
-    wal.append(&mut wal.writer(), &[change]).unwrap();
+    wal.append(&mut wal.writer(), &[change], true).unwrap();
     let raw = fs::read(other.segment(1)).unwrap();
     fs::write(other.segment(1), &raw[..raw.len() - 1]).unwrap();
     assert!(rows(&other.recover().unwrap()).is_empty());

@@ -165,8 +165,23 @@ fn generate_batch(seed: u64, number: u64) -> Batch {
     let mut batch: Batch = (0..4).map(change).chain([count]).collect();
     if number > FORMER_COMMITS {
         batch.extend(edit_some_key(&mut rng));
+        batch.push(write_or_repeat_intent(&mut rng));
     }
     batch
+}
+
+/// Writes a row that holds others, or one of those, which the log may then hold as a repeat.
+fn write_or_repeat_intent(rng: &mut Rng) -> Change {
+    static ROWS: Bytes = Bytes::from_static(b"k1=one k2=two k1=six k2=ten k1=nil ");
+    if rng.chance(0.5) {
+        return Change::put(Space::Node, "intent", ROWS.clone());
+    }
+    let at = 7 * rng.below(5) as usize;
+    Change::put(
+        Space::Hints,
+        ROWS.slice(at..at + 2),
+        ROWS.slice(at + 2..at + 7),
+    )
 }
 
 fn rows_after(seed: u64, commits: u64) -> BTreeMap<(Space, Bytes), Bytes> {
@@ -268,7 +283,7 @@ pub(crate) fn create_format_2_dir(dir: &Path, seed: u64) -> u64 {
     fs::create_dir(dir.join("journal")).unwrap();
     let wal = Wal::open(&dir.join("journal"), 0, &RecoveredWal::none()).unwrap();
     for number in FORMER_COMMITS / 2 + 1..=FORMER_COMMITS {
-        wal.append(&mut wal.writer(), &generate_batch(seed, number))
+        wal.append(&mut wal.writer(), &generate_batch(seed, number), false)
             .unwrap();
     }
     let format = "redynamo data directory\nformat 2\ncreated by 0.1.0\n";
