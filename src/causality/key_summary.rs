@@ -1,6 +1,6 @@
 //! Key summaries hold the counts and digests of a key's collections, so that the rows need not be read. A summary is stored with
-//! the head row and updated when changes are applied. It is local to a replica and is never sent, merged or hashed: replicas with
-//! equal rows may have different bounds.
+//! the head row and updated when changes are applied. It is never merged or hashed: replicas with equal rows may have different
+//! bounds. Any of those hold for all of them, so a replica takes the summary that comes with a coordinator's edit lists.
 //!
 //! Summaries make HLEN and SCARD one lookup, and an absent element as cheap as an absent key. A key's digest is the XOR of its
 //! rows' hashes, so the Merkle tree is updated from the head row alone. Comparisons of replicas must ignore key summaries.
@@ -86,6 +86,12 @@ impl KeySummary {
 
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty() && self.hidden.is_none() && !self.remembers
+    }
+
+    /// Returns whether the replica still stores hidden rows of the key, or the totals of its deleted counters.
+    #[inline]
+    pub fn awaits_cleanup(&self) -> bool {
+        self.hidden.is_some() || self.remembers
     }
 
     /// Returns the digest of all rows of the key except the head row.

@@ -12,6 +12,7 @@ use super::{Invocation, Refusal, with_raw_words};
 use redynamo_base::codec::Reader;
 use redynamo_cluster::Membership;
 use redynamo_node::MEMBERSHIP_KEY;
+use redynamo_replica::downgrade_stored_intents;
 use redynamo_storage::format::{FORMER_FORMAT, check_format};
 use redynamo_storage::{DiskOptions, DiskStore, Space, Store};
 
@@ -53,9 +54,14 @@ pub fn run(dir: &Path) -> Result<(), String> {
         segment_bytes: 8 << 20,
         ..DiskOptions::default()
     };
-    if has_had_link(dir, options).map_err(|error| error.to_string())? {
+    // Opening would create a directory that is missing.
+    check_format(dir).map_err(|error| error.to_string())?;
+    let store = DiskStore::open(dir, options).map_err(|error| error.to_string())?;
+    if has_had_link(&store).map_err(|error| error.to_string())? {
         return Err("0.4.0 cannot run a cluster that has had a link to another site; move the data with 'redynamo export'".into());
     }
+    downgrade_stored_intents(&store).map_err(|error| error.to_string())?;
+    drop(store);
     let spinner = ProgressBar::new_spinner();
     let done = DiskStore::downgrade(dir, options, |keys| {
         spinner.set_message(format!("{keys} keys"))
@@ -69,10 +75,8 @@ pub fn run(dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn has_had_link(dir: &Path, options: DiskOptions) -> Result<bool, Box<dyn Error>> {
-    // Opening would create a directory that is missing.
-    check_format(dir)?;
-    let stored = DiskStore::open(dir, options)?.get(Space::Node, MEMBERSHIP_KEY)?;
+fn has_had_link(store: &DiskStore) -> Result<bool, Box<dyn Error>> {
+    let stored = store.get(Space::Node, MEMBERSHIP_KEY)?;
     let membership = stored
         .map(|it| Membership::read(&mut Reader::new(it)))
         .transpose()?;

@@ -24,8 +24,8 @@ pub use detector::{Detector, FreeSpaceLevel, PeerDiagnosis, SuspicionCause};
 pub use detector::{Health, PeerLiveness};
 pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalError};
 pub use member::{
-    APPLIED_WRITES, CLEAN_DELETIONS, DEMOTIONS, FEATURES, Member, MemberState, Membership,
-    REPORTS_REACH, REQUIRED_FEATURES, SCANS_OF_REGIONS, SHARES_CLIENTS, WATCHES,
+    APPLIED_WRITES, CLEAN_DELETIONS, DEMOTIONS, EDIT_LISTS, FEATURES, Member, MemberState,
+    Membership, REPORTS_REACH, REQUIRED_FEATURES, SCANS_OF_REGIONS, SHARES_CLIENTS, WATCHES,
 };
 pub use member::{
     BATCH_STREAMS, MembershipDigest, SEARCHES_IN_STEPS, SentinelPorts, has_required_features,

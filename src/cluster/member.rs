@@ -41,7 +41,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | QUOTAS
     | COMMAND_BATCHES
     | SEARCHES_IN_STEPS
-    | BATCH_STREAMS;
+    | BATCH_STREAMS
+    | EDIT_LISTS;
 
 /// Feature bit: the node keeps unfenced increments out of the counter shares of steps, and answers questions about deleted
 /// counters and lost copies.
@@ -80,6 +81,9 @@ pub const SEARCHES_IN_STEPS: u64 = 1 << 52;
 
 /// Feature bit: the node feeds streams of batches, such as that of the archive.
 pub const BATCH_STREAMS: u64 = 1 << 53;
+
+/// Feature bit: the node reads intents that hold edit lists.
+pub const EDIT_LISTS: u64 = 1 << 54;
 
 /// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers pre-votes. Only the simulator clears it
 /// ([`super::ClusterView::has_demotions`]).

@@ -1,5 +1,5 @@
 //! What a draft has changed, key by key. A coordinator encodes these changes into the step's intent, and later commits them as they
-//! are. Other replicas get them as a [`Delta`].
+//! are. A replica that has to merge them does so as a [`Delta`].
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl ChangedKey {
         head.into_iter().chain(edits)
     }
 
-    fn head_change(&self) -> Option<RowChange> {
+    pub fn head_change(&self) -> Option<RowChange> {
         let versions = self.after.versions().iter();
         let new = versions.filter(|version| !self.before.contains_dot(version.dot));
         self.has_head_changed.then(|| RowChange {

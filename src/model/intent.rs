@@ -74,7 +74,8 @@ pub struct Intent {
     /// The replies to forwarded commands, each stored as an attempt id followed by the encoded reply. The step's
     /// [messages](put_pubsub_messages) may precede them.
     pub replies: Bytes,
-    /// The deltas' large values, followed by the encoded deltas, which refer to those values by index.
+    /// The deltas' large values, followed by the encoded deltas, which refer to those values by index. Without large values,
+    /// the parts may be edit lists instead (`replica/intent_payload.rs`).
     pub pieces: Vec<StringData>,
 }
 
@@ -151,8 +152,8 @@ impl Intent {
         Ok(pieces)
     }
 
-    /// Decodes the delta of each part. May block on disk for a large intent.
-    pub fn deltas(&self) -> Result<Vec<Delta>, Fault> {
+    /// Decodes the output of [`Intent::encode_deltas`], and fails for a payload with edit lists. May block on disk for a large intent.
+    pub fn decode_plain_deltas(&self) -> Result<Vec<Delta>, Fault> {
         let invalid =
             || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;

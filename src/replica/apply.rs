@@ -8,6 +8,7 @@
 mod dot_changes;
 mod drafts;
 mod key_updates;
+mod lists;
 mod outliving;
 mod recount;
 mod seen;
@@ -28,6 +29,7 @@ pub(super) use self::key_updates::KeyUpdate;
 use self::key_updates::{KeyUpdates, RowGatherer};
 pub(super) use self::several::RegionDraft;
 use self::storing::encode_cell_for_storage;
+pub(super) use self::summaries::KeyEdits;
 use self::summaries::{EditLists, EncodedElements};
 use super::batch_feed::EncodedChange;
 use super::cache::cached_key::HeadRowToCache;

@@ -23,9 +23,14 @@ impl RemoteWriteCounts {
 
     /// Records that a row received a version from another node. Call it with the key locked, before the version becomes readable.
     pub(super) fn record(&self, row: &[u8]) {
-        if !RowKey::is_head(row)
-            && let Some(count) = RowKey::token_of(row).and_then(|token| self.counter_of(token))
-        {
+        if let Some(token) = RowKey::token_of(row).filter(|_| !RowKey::is_head(row)) {
+            self.record_key(token);
+        }
+    }
+
+    /// Like [`Self::record`], for any elements of a key.
+    pub(super) fn record_key(&self, token: Token) {
+        if let Some(count) = self.counter_of(token) {
             count.fetch_add(1, Ordering::SeqCst);
         }
     }

@@ -257,12 +257,17 @@ impl LoggedRows {
 }
 
 impl RegionFeeds {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Encodes updates while they still have all their rows.
     #[inline]
     pub(crate) fn encode(&self, updates: &[KeyUpdate]) -> Option<Box<EncodedChange>> {
         let encode =
             |form, of: fn(&[KeyUpdate]) -> FeedEntries| self.has(form).then(|| of(updates));
-        (!self.0.is_empty()).then(|| {
+        (!self.is_empty()).then(|| {
             Box::new(EncodedChange {
                 new_rows: encode(FeedForm::NewRows, FeedEntries::of_new_rows),
                 former_rows: encode(FeedForm::FormerRows, FeedEntries::of_former_elements),

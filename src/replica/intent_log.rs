@@ -9,13 +9,14 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
+use super::intent_payload::replace_lists_with_deltas;
 use super::{AcceptedWrites, LargeValueStore, TermTable, WriteAcceptance};
-use redynamo_base::codec::DecodeError;
 use redynamo_base::id::{Partition, Region, Term};
 use redynamo_base::wire::Wire;
+use redynamo_causality::StringData;
 use redynamo_model::Fault;
 use redynamo_model::intent::{Fence, Intent, IntentPart};
-use redynamo_storage::{Change, CommitTicket, DamagedPart, Space, Store, StoreError};
+use redynamo_storage::{Change, CommitTicket, DamagedPart, Durability, Space, Store, StoreError};
 
 /// The range of row keys in [`Space::Node`] under which fences and intents are stored.
 pub const STEP_KEYS: std::ops::Range<&[u8]> = FENCE_PREFIX..b"stepj";
@@ -34,6 +35,7 @@ pub enum Rejection {
 /// The stored intents and fences, all of which are in memory too.
 pub struct IntentLog {
     state: Mutex<State>,
+    store: Arc<dyn Store>,
     terms: Arc<TermTable>,
     pages: Arc<LargeValueStore>,
     intake: Arc<WriteAcceptance>,
@@ -50,16 +52,11 @@ struct State {
 
 impl IntentLog {
     pub(super) fn open(
-        store: &dyn Store,
+        store: Arc<dyn Store>,
         terms: Arc<TermTable>,
         pages: Arc<LargeValueStore>,
         intake: Arc<WriteAcceptance>,
     ) -> Result<IntentLog, StoreError> {
-        let damaged = |_: DecodeError| {
-            StoreError::Damaged(
-                "a stored transaction record (intent or fence) cannot be decoded".into(),
-            )
-        };
         let mut state = State::default();
         for (key, record) in store.range(Space::Node, STEP_KEYS.start, STEP_KEYS.end, usize::MAX)? {
             let name = key.slice(FENCE_PREFIX.len().min(key.len())..);
@@ -77,20 +74,23 @@ impl IntentLog {
         }
         Ok(IntentLog {
             state: Mutex::new(state),
+            store,
             terms,
             pages,
             intake,
         })
     }
 
-    /// Stores a coordinator's intent, unless a later term is known for one of its parts.
-    pub fn accept(&self, intent: Arc<Intent>) -> Result<CommitTicket, Rejection> {
+    /// Stores a coordinator's intent, unless a later term is known for one of its parts. Also returns it as it is stored.
+    pub fn accept(&self, intent: Intent) -> Result<(CommitTicket, Arc<Intent>), Rejection> {
         // A new coordinator is granted its term first, and then reads the intents under this lock. So either that coordinator
         // sees this intent, or the check below sees the new term and rejects the intent.
         let mut state = self.state.lock();
         self.check_terms_are_current(intent.terms())?;
-        self.store(&mut state, [intent], Vec::new())
-            .map_err(Rejection::Fault)
+        let accepts = self.intake.check_accepts(AcceptedWrites::Removals);
+        let stored = accepts.and_then(|()| self.store_intent(&mut state, intent));
+        let stored = stored.map_err(Rejection::Fault)?;
+        Ok((self.intake.last_submitted_ticket(), stored))
     }
 
     /// Stores a new coordinator's fences and the intents that they accept, unless a later term is known.
@@ -101,7 +101,7 @@ impl IntentLog {
     ) -> Result<CommitTicket, Rejection> {
         let mut state = self.state.lock();
         self.check_terms_are_current(fences.iter().map(|(at, fence)| (at.partition, fence.term)))?;
-        self.store(&mut state, intents.into_iter().map(Arc::new), fences)
+        self.store(&mut state, intents, fences)
             .map_err(Rejection::Fault)
     }
 
@@ -111,7 +111,6 @@ impl IntentLog {
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
     ) -> Result<CommitTicket, Fault> {
-        let intents = intents.into_iter().map(Arc::new);
         self.store(&mut self.state.lock(), intents, fences)
     }
 
@@ -198,20 +197,12 @@ impl IntentLog {
     fn store(
         &self,
         state: &mut State,
-        intents: impl IntoIterator<Item = Arc<Intent>>,
+        intents: Vec<Intent>,
         mut fences: Vec<(Region, Fence)>,
     ) -> Result<CommitTicket, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         for intent in intents {
-            if state.intents.contains_key(&intent.id) {
-                continue;
-            }
-            let number = state.free.pop_first().unwrap_or(state.highest + 1);
-            state.highest = state.highest.max(number);
-            let encoded = self.encode_for_storage(&intent)?;
-            let record = Change::put(Space::Node, record_key(INTENT_PREFIX, &number), encoded);
-            self.intake.submit([record], &[])?;
-            state.intents.insert(intent.id, (number, intent));
+            self.store_intent(state, intent)?;
         }
         fences.retain(|(region, fence)| {
             let known = state.fences.get(region);
@@ -231,6 +222,27 @@ impl IntentLog {
         Ok(self.intake.last_submitted_ticket())
     }
 
+    fn store_intent(&self, state: &mut State, mut intent: Intent) -> Result<Arc<Intent>, Fault> {
+        if let Some((_, stored)) = state.intents.get(&intent.id) {
+            return Ok(stored.clone());
+        }
+        if !self.store.is_format_raised() {
+            replace_lists_with_deltas(&mut intent)?;
+        }
+        let number = state.free.pop_first().unwrap_or(state.highest + 1);
+        state.highest = state.highest.max(number);
+        let record = self.encode_for_storage(&intent)?;
+        // The record ends with the payload. The log does not repeat rows whose keys are slices of a record.
+        if let [StringData::Whole(payload)] = &mut intent.pieces[..] {
+            *payload = record.slice(record.len() - payload.len()..);
+        }
+        let record = Change::put(Space::Node, record_key(INTENT_PREFIX, &number), record);
+        self.intake.submit([record], &[])?;
+        let intent = Arc::new(intent);
+        state.intents.insert(intent.id, (number, intent.clone()));
+        Ok(intent)
+    }
+
     fn encode_for_storage(&self, intent: &Intent) -> Result<Bytes, Fault> {
         if intent.is_large() {
             let mut stored = intent.clone();
@@ -243,6 +255,22 @@ impl IntentLog {
         intent.encode(&mut record);
         Ok(record.freeze())
     }
+}
+
+/// Gives the intents in the store of a stopped node the form that 0.4.0 reads.
+pub fn downgrade_stored_intents(store: &dyn Store) -> Result<(), StoreError> {
+    let mut changes = Vec::new();
+    for (key, record) in store.range(Space::Node, INTENT_PREFIX, STEP_KEYS.end, usize::MAX)? {
+        let mut intent = Intent::from_bytes(record).map_err(damaged)?;
+        if replace_lists_with_deltas(&mut intent).map_err(damaged)? {
+            changes.push(Change::put(Space::Node, key, intent.to_bytes()));
+        }
+    }
+    store.write(changes, Durability::Synced)
+}
+
+fn damaged<E>(_: E) -> StoreError {
+    StoreError::Damaged("a stored transaction record (intent or fence) cannot be decoded".into())
 }
 
 fn record_key(prefix: &[u8], name: &impl Wire) -> Bytes {

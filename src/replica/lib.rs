@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! update (a command's draft) ┐
-//! apply  (a peer's delta)    ├─▶ the region's lock ─▶ apply path: rows, clock note, tree, counts ─▶ committer
+//! apply  (a peer's change)   ├─▶ the region's lock ─▶ apply path: rows, clock note, tree, counts ─▶ committer
 //! merge  (a sync's row)      ┘
 //! ```
 //!
@@ -32,6 +32,7 @@ mod hints;
 mod identity;
 mod intake;
 mod intent_log;
+pub mod intent_payload;
 pub mod long_work;
 mod observer;
 mod open;
@@ -60,7 +61,7 @@ use redynamo_causality::context::ContextSigner;
 use redynamo_causality::{Cell, Clock, Dot, Moment, Stamp};
 use redynamo_model::changed_keys::count_rows;
 use redynamo_model::key_reader::RowPage;
-use redynamo_model::{ChangedKey, Delta, Draft, Fault, KeySet, PartChanges, RowSource, View};
+use redynamo_model::{ChangedKey, Delta, Draft, Fault, KeySet, RowSource, View};
 use redynamo_ring::partition::Partitions;
 use redynamo_storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncPolicy};
 
@@ -82,7 +83,8 @@ pub use self::identity::SHUTDOWN_MARKER_KEY;
 pub use self::intake::AcceptedWrites;
 pub(crate) use self::intake::WriteAcceptance;
 pub(crate) use self::intent_log::IntentLog;
-pub use self::intent_log::{Rejection, STEP_KEYS};
+pub use self::intent_log::{Rejection, STEP_KEYS, downgrade_stored_intents};
+use self::intent_payload::{EvaluatedPart, ListedPart};
 pub(crate) use self::long_work::LongWorkRegistry;
 use self::long_work::RegionAccess;
 pub use self::long_work::{AccessRequest, ExpectedDuration, ROW_BYTES};
@@ -503,9 +505,10 @@ impl Replica {
     }
 
     /// Applies this node's own part of a committed step.
-    pub fn apply_own_part(&self, part: PartChanges, now: u64) -> Result<(), Fault> {
-        let is_long = (self.long_work).reaches_long_work_threshold(count_rows(&part.keys));
-        let mut state = self.lock_or_reserve(part.region, &|| part.key_set(), is_long)?;
+    pub fn apply_own_part(&self, part: EvaluatedPart, now: u64) -> Result<(), Fault> {
+        let changes = &part.changes;
+        let is_long = (self.long_work).reaches_long_work_threshold(count_rows(&changes.keys));
+        let mut state = self.lock_or_reserve(changes.region, &|| changes.key_set(), is_long)?;
         if let Some(part) = self
             .row_writer()
             .commit_part_unless_stale(&mut state, part)?
@@ -513,6 +516,12 @@ impl Replica {
             self.validate_and_apply_delta(&mut state, &part.to_delta(), now, false, None)?;
         }
         Ok(())
+    }
+
+    /// Stores the edit lists of another node's committed step. Returns false if the part must be merged as a delta instead.
+    pub fn try_apply_lists(&self, part: &mut ListedPart, now: u64) -> Result<bool, Fault> {
+        let mut state = self.lock_or_reserve(part.region, &|| part.key_set(), false)?;
+        self.row_writer().try_apply_lists(&mut state, part, now)
     }
 
     /// Like [`Replica::apply`], but also stores the delta as a hint for the unreachable `owner`, in the same batch.

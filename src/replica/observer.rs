@@ -23,10 +23,15 @@ impl<'a> ObservedKey<'a> {
 
     /// Returns whether the key has or had a collection.
     pub fn has_elements(self) -> bool {
-        self.0.elements.is_some() || self.0.before.summary().is_some()
+        !self.0.has_no_collections()
     }
 
-    /// Returns the changed rows, before and after. Purges and page repairs rewrite a row without changing it.
+    fn has_changed(self) -> bool {
+        self.0.made.is_some() && self.0.elements.is_none() || self.cells().next().is_some()
+    }
+
+    /// Returns the changed rows, before and after. Purges and page repairs rewrite a row without changing it. The elements in
+    /// another node's edit lists are missing; they have no siblings.
     pub fn cells(self) -> impl Iterator<Item = (CellRef<'a>, CellRef<'a>)> {
         (self.0.cells()).filter(|(before, after)| !before.dots().eq(after.dots()))
     }
@@ -59,7 +64,7 @@ impl ObserverSlot {
     fn notify_row_changes(&self, region: Region, updates: &[KeyUpdate]) {
         for observer in self.observers_of(region) {
             let keys = updates.iter().map(ObservedKey);
-            observer.before_keys_change(region, &mut keys.filter(|it| it.cells().next().is_some()));
+            observer.before_keys_change(region, &mut keys.filter(|it| it.has_changed()));
         }
     }
 

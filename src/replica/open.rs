@@ -104,7 +104,12 @@ impl Replica {
         let pages = Arc::new(pages);
         let terms = Arc::new(TermTable::open(&*store, partitions, intake.clone())?);
         let replica = Replica {
-            intents: super::IntentLog::open(&*store, terms.clone(), pages.clone(), intake.clone())?,
+            intents: super::IntentLog::open(
+                store.clone(),
+                terms.clone(),
+                pages.clone(),
+                intake.clone(),
+            )?,
             partitions,
             sealer: options.sealer,
             hash_seed: options.hash_seed,

@@ -42,8 +42,13 @@ impl HybridTimestampSource {
 
     /// Advances the clock to a delta's stamps, except those too far ahead of `now`.
     pub(crate) fn observe(&self, delta: &Delta, now: u64) {
-        for version in delta.rows.iter().flat_map(|(_, change)| &change.new) {
-            if let Err(ahead) = self.hlc.observe(version.stamp, now, self.max_skew_ms) {
+        let versions = delta.rows.iter().flat_map(|(_, change)| &change.new);
+        self.observe_stamps(versions.map(|version| version.stamp), now);
+    }
+
+    pub(crate) fn observe_stamps(&self, stamps: impl Iterator<Item = Stamp>, now: u64) {
+        for stamp in stamps {
+            if let Err(ahead) = self.hlc.observe(stamp, now, self.max_skew_ms) {
                 redynamo_base::metrics::CLOCK_SKEW_REJECTED.increment();
                 tracing::debug!(%ahead, "a peer's timestamp was ignored because it is too far in the future");
             }

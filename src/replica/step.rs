@@ -33,7 +33,7 @@ use redynamo_model::RegionChanges;
 use redynamo_model::intent::KeyId;
 use redynamo_model::{Draft, DraftContext, Fault, Fencing, KeySet, ReplicaBacking, View};
 use redynamo_ring::partition::Partitions;
-use redynamo_storage::{CommitTicket, Committer};
+use redynamo_storage::{CommitTicket, Committer, Store};
 
 /// The maximum number of regions in which a long-running step exchanges its region locks for key reservations. With more regions
 /// it keeps the locks, because making the reservations would take too long.
@@ -70,6 +70,7 @@ pub struct StepCommit {
 pub struct StepEvaluator<'a> {
     reader: RowReader<'a>,
     apply_path: RowWriter<'a>,
+    store: &'a dyn Store,
     committer: &'a Committer,
     partitions: Partitions,
     sealer: &'a ContextSigner,
@@ -88,6 +89,7 @@ impl Replica {
         StepEvaluator {
             reader: self.reader(),
             apply_path: self.row_writer(),
+            store: &*self.store,
             committer: &self.committer,
             partitions: self.partitions,
             sealer: &self.sealer,

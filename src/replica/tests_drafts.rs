@@ -1,5 +1,8 @@
 //! Tests that a draft's edits, which are undone in place and committed as they are, give what merging their delta gives.
 
+#[path = "tests_lists.rs"]
+mod lists;
+
 use std::cell::RefCell;
 
 use super::*;
@@ -7,7 +10,7 @@ use crate::AccessRequest;
 use crate::step::StepScope;
 use redynamo_causality::{KindSummary, Stamp};
 use redynamo_model::element_edits::MAX_COPIED_VALUE_BYTES;
-use redynamo_model::{PartChanges, order};
+use redynamo_model::order;
 
 /// A command, and whether it fails after its changes.
 type Command = (Verb, &'static str, bool);
@@ -24,7 +27,7 @@ enum Verb {
     Delete,
     DeleteTwice,
     Rename,
-    Set,
+    Set(usize),
 }
 
 fn draw_commands(rng: &mut Rng, most: u64) -> Vec<Command> {
@@ -45,7 +48,7 @@ fn draw_commands(rng: &mut Rng, most: u64) -> Vec<Command> {
                 let len = [0, 1, 30, MAX_COPIED_VALUE_BYTES + 1][rng.below(4) as usize];
                 Verb::PutAll(field, 1 + rng.below(9), len)
             }
-            _ => Verb::Set,
+            _ => Verb::Set(1),
         };
         (verb, KEYS[rng.below(2) as usize], rng.chance(0.3))
     };
@@ -96,7 +99,7 @@ fn perform(draft: &mut Draft, verb: Verb, key: &str) -> Result<(), Fault> {
         }
         Verb::Rename if draft.exists(b"a")? => draft.rename(b"a", b"b")?,
         Verb::Rename => {}
-        Verb::Set => write(draft, name, "v")?,
+        Verb::Set(len) => write(draft, name, &"v".repeat(len))?,
     }
     Ok(())
 }
@@ -117,7 +120,7 @@ fn transact(draft: &mut Draft, commands: &[Command], runs_failing: bool) -> Resu
     Ok(())
 }
 
-fn evaluate(replica: &Replica, commands: &[Command]) -> Option<PartChanges> {
+fn evaluate(replica: &Replica, commands: &[Command]) -> Option<EvaluatedPart> {
     let scope = StepScope {
         db: REGION.db,
         databases: 1,
@@ -256,7 +259,7 @@ fn committing_a_step_equals_merging_its_delta_whatever_has_overtaken_it() {
             let [Some(part), _] = twins.map(|it| evaluate(it, &commands)) else {
                 continue;
             };
-            let delta = part.to_delta();
+            let delta = part.changes.to_delta();
             // What may come during the step's round trip.
             let others = draw_commands(rng, 2);
             match rng.below(10) {

@@ -15,9 +15,10 @@ use redynamo_base::id::NodeId;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::timeouts;
 use redynamo_model::intent::{Intent, IntentPart};
-use redynamo_model::{Delta, RowKey};
+use redynamo_model::{Delta, Fault, RowKey};
 use redynamo_peer::response::{failure_response, respond_now};
 use redynamo_peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
+use redynamo_replica::intent_payload::DecodedPart;
 use redynamo_replication::step::consensus::{apply, calls, verdict};
 use redynamo_replication::step::requests;
 use redynamo_replication::step::two_phase::sloppy;
@@ -137,10 +138,10 @@ async fn finish_intent(
     }
     let executor = &node.executor;
     let applying = async {
-        match calls::decode_intent_deltas(executor.step_engine().consensus(), &intent).await {
-            Ok(deltas) => {
-                let apply = |share| apply_intent_deltas(node.clone(), reporter, share);
-                node.lanes.apply(deltas, apply).await
+        match calls::decode_intent_parts(executor.step_engine().consensus(), &intent).await {
+            Ok(parts) => {
+                let apply = |share| apply_intent_parts(node.clone(), reporter, share);
+                node.lanes.apply(parts, apply).await
             }
             Err(_) => false,
         }
@@ -172,29 +173,42 @@ async fn finish_intent(
     node.concluding.0.lock().remove(&intent.id);
 }
 
-/// Applies the deltas of a committed intent, and returns whether all succeeded. Missing rows that a delta depends on are fetched
+/// Applies the parts of a committed intent, and returns whether all succeeded. Missing rows that a delta depends on are fetched
 /// from `reporter`, or else from the coordinator of that delta's region: the intent's regions may no longer share their owners.
-async fn apply_intent_deltas(
+async fn apply_intent_parts(
     node: Arc<Node>,
     reporter: Option<NodeId>,
-    deltas: Vec<Delta>,
+    parts: Vec<DecodedPart>,
 ) -> bool {
     let node = &node;
-    let rows = deltas.iter().flat_map(|it| &it.rows).flat_map(|(row, _)| {
-        RowKey::head_of(row)
-            .filter(|head| head != row)
-            .into_iter()
-            .chain([row.clone()])
-    });
+    let rows = parts
+        .iter()
+        .flat_map(DecodedPart::rows_to_read)
+        .flat_map(|row| {
+            RowKey::head_of(row)
+                .filter(|head| head != row)
+                .into_iter()
+                .chain([row.clone()])
+        });
     if let Some(rows) = node.executor.disk_reads().slow_rows(rows) {
         node.executor.disk_reads().read_ahead(rows).await;
     }
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
-    deltas
-        .chunks(16)
-        .for_each(|some| node.replica().reader().prefetch_deltas(some.iter()));
-    for mut delta in deltas {
-        let region = delta.region;
+    for some in parts.chunks(16) {
+        let first_rows =
+            (some.iter()).filter_map(|it| Some((it.region().db, it.rows_to_read().next()?)));
+        node.replica().reader().prefetch_rows(first_rows);
+    }
+    for part in parts {
+        let region = part.region();
+        let mut delta = match apply_lists_or_return_delta(node, part, now_ms) {
+            Ok(Some(delta)) => delta,
+            Ok(None) => continue,
+            Err(fault) => {
+                later.push((region, respond_now(failure_response(fault))));
+                continue;
+            }
+        };
         let coordinator = || node.executor.view().load().coordinator(region.partition);
         let source = reporter.or_else(coordinator).unwrap_or(node.me);
         apply::drop_patches_with_stale_base(node.replica(), &mut delta);
@@ -221,4 +235,22 @@ async fn apply_intent_deltas(
     responses.all(|(it, region)| {
         matches!(it, Response::Done | Response::NonVoting) || is_given_up(region)
     })
+}
+
+/// Stores a part's edit lists as they are if that is possible at once. Otherwise returns the delta to merge.
+fn apply_lists_or_return_delta(
+    node: &Node,
+    mut part: DecodedPart,
+    now_ms: u64,
+) -> Result<Option<Delta>, Fault> {
+    let (region, executor) = (part.region(), &node.executor);
+    if let DecodedPart::Lists(lists) = &mut part
+        && node.replica().is_valid_region(region)
+        && !(executor.transfers()).are_keys_busy(region, &|| lists.key_set())
+        && (executor.scripts().running().slow_script_holding(region)).is_none()
+        && node.replica().try_apply_lists(lists, now_ms)?
+    {
+        return Ok(None);
+    }
+    part.into_delta().map(Some)
 }

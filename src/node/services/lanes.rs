@@ -1,7 +1,7 @@
 //! Lanes, in which an owner applies committed steps beside the task that reads its peer, and beside each other.
 //!
 //! A partition always has the same lane, and a lane begins its jobs in order. So the changes of a row keep their order, which spares
-//! fetches: see rule 11 (missed updates). Safety does not rest on that, since an intent stays until all its deltas are applied.
+//! fetches: see rule 11 (missed updates). Safety does not rest on that, since an intent stays until all its parts are applied.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,7 +9,7 @@ use futures_util::future::{BoxFuture, FutureExt, join_all};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use redynamo_base::limits::{self, MAX_WAITING_JOBS_PER_LANE};
-use redynamo_model::Delta;
+use redynamo_replica::intent_payload::DecodedPart;
 
 /// Applying fewer rows takes about as long as waking another thread.
 fn min_rows_for_lanes() -> usize {
@@ -47,25 +47,29 @@ impl ApplyLanes {
         }
     }
 
-    /// Passes each lane's share of `deltas` to `apply`, and returns whether all succeeded. The first poll queues them all.
-    pub(super) async fn apply<F>(&self, deltas: Vec<Delta>, apply: impl Fn(Vec<Delta>) -> F) -> bool
+    /// Passes each lane's share of `parts` to `apply`, and returns whether all succeeded. The first poll queues them all.
+    pub(super) async fn apply<F>(
+        &self,
+        parts: Vec<DecodedPart>,
+        apply: impl Fn(Vec<DecodedPart>) -> F,
+    ) -> bool
     where
         F: Future<Output = bool> + Send + 'static,
     {
-        let rows = || deltas.iter().map(|it| it.rows.len()).sum::<usize>();
+        let rows = || parts.iter().map(DecodedPart::row_count).sum::<usize>();
         let are_idle = self.places.available_permits() == self.count * MAX_WAITING_JOBS_PER_LANE;
         if self.count == 1 || are_idle && rows() < min_rows_for_lanes() {
-            return apply(deltas).await;
+            return apply(parts).await;
         }
         let mut shares = Vec::from_iter((0..self.count).map(|_| Vec::new()));
-        for delta in deltas {
-            shares[usize::from(delta.region.partition.0) % self.count].push(delta);
+        for part in parts {
+            shares[usize::from(part.region().partition.0) % self.count].push(part);
         }
         let queues = self.queues.get_or_init(|| self.start());
         let shares = shares.into_iter().zip(queues).filter(|it| !it.0.is_empty());
-        let results = Vec::from_iter(shares.map(|(deltas, queue)| {
+        let results = Vec::from_iter(shares.map(|(parts, queue)| {
             let (sender, result) = oneshot::channel();
-            let job = apply(deltas).map(|is_done| _ = sender.send(is_done));
+            let job = apply(parts).map(|is_done| _ = sender.send(is_done));
             let _ = queue.send((job.boxed(), self.places.clone().try_acquire_owned().ok()));
             result
         }));
@@ -100,17 +104,18 @@ mod tests {
 
     use super::*;
     use redynamo_base::id::{Db, Partition, Region};
+    use redynamo_model::Delta;
 
     fn two_lanes() -> ApplyLanes {
         ApplyLanes::new(2, Arc::new(|task| drop(tokio::spawn(task))))
     }
 
-    fn step(partitions: &[u16], rows: usize) -> Vec<Delta> {
+    fn step(partitions: &[u16], rows: usize) -> Vec<DecodedPart> {
         let delta = |partition: &u16| {
             let (db, partition) = (Db(0), Partition(*partition));
             let mut delta = Delta::new(Region { db, partition });
             delta.rows.extend((0..rows).map(|_| Default::default()));
-            delta
+            DecodedPart::Delta(delta)
         };
         partitions.iter().map(delta).collect()
     }
@@ -118,10 +123,10 @@ mod tests {
     #[tokio::test]
     async fn a_small_step_is_applied_at_once_unless_it_would_overtake_another() {
         let (lanes, applied) = (two_lanes(), Arc::new(Mutex::new(Vec::new())));
-        let apply = |deltas: Vec<Delta>| {
+        let apply = |deltas: Vec<DecodedPart>| {
             let applied = applied.clone();
             async move {
-                applied.lock().push(deltas[0].rows.len());
+                applied.lock().push(deltas[0].row_count());
                 true
             }
         };
@@ -134,7 +139,7 @@ mod tests {
     #[tokio::test]
     async fn a_step_is_applied_only_if_every_lane_has_applied_its_share() {
         let lanes = two_lanes();
-        let apply = |share: Vec<Delta>| ready(share.len() == 2);
+        let apply = |share: Vec<DecodedPart>| ready(share.len() == 2);
         assert!(lanes.apply(step(&[0, 1, 2, 3], 20), apply).await);
         assert!(!lanes.apply(step(&[0, 1, 2], 20), apply).await);
     }

@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 
 use super::key_updates::{KeyUpdate, KeyUpdates, check_is_replicated};
 use super::{GainedDots, RowWriter};
+use crate::intent_payload::EvaluatedPart;
 use crate::long_work::ROW_BYTES;
 use crate::pages::may_have_pages;
 use crate::region::RegionState;
@@ -79,14 +80,18 @@ impl RowWriter<'_> {
     pub(crate) fn commit_part_unless_stale(
         &self,
         state: &mut RegionState,
-        mut part: PartChanges,
+        part: EvaluatedPart,
     ) -> Result<Option<PartChanges>, Fault> {
+        let (mut part, made) = (part.changes, part.made);
         if !self.is_current(state, &mut part)? {
             return Ok(Some(part));
         }
         let (region, dots) = (part.region, (part.actor, part.counters));
         (state.effort).add_processed_rows(count_rows(&part.keys), self.long_work)?;
-        let (updates, gained) = self.to_updates(state, region, part.keys, &dots, true)?;
+        let (mut updates, gained) = self.to_updates(state, region, part.keys, &dots, true)?;
+        for (key, made) in updates.iter_mut().zip(made.into_iter().flatten()) {
+            key.made = made.edits.filter(|it| self.can_use(state, key, it));
+        }
         state.last_confirmed = self.apply_updates(state, region, updates, gained, None)?;
         (state.applied).add_interval(dots.0, *dots.1.start(), *dots.1.end());
         Ok(None)
@@ -171,6 +176,7 @@ impl RowWriter<'_> {
                 before: key.before,
                 after: key.after,
                 elements: key.elements,
+                made: None,
                 has_head_changed: key.has_head_changed,
                 starts_empty: false,
             });

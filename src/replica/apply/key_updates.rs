@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::RowWriter;
+use super::{KeyEdits, RowWriter};
 use crate::region::RegionState;
 use redynamo_base::id::Region;
 use redynamo_base::kind::{RowRole, RowTag};
@@ -21,6 +21,8 @@ pub(crate) struct KeyUpdate {
     pub(crate) before: Arc<Cell>,
     pub(crate) after: Arc<Cell>,
     pub(crate) elements: Option<Box<ElementEdits>>,
+    /// What a coordinator has made of the edits. On the other owners it comes without `elements`.
+    pub(crate) made: Option<Box<KeyEdits>>,
     /// Whether the head row is written even if no element is.
     pub(super) has_head_changed: bool,
     /// Whether none of the key's previous element rows stays visible.
@@ -30,6 +32,20 @@ pub(crate) struct KeyUpdate {
 pub(super) type KeyUpdates = SmallVec<KeyUpdate, 1>;
 
 impl KeyUpdate {
+    #[inline]
+    pub(super) fn new(head: Bytes, token: Token, (before, after): (Arc<Cell>, Arc<Cell>)) -> Self {
+        KeyUpdate {
+            head,
+            token,
+            before,
+            after,
+            elements: None,
+            made: None,
+            has_head_changed: false,
+            starts_empty: false,
+        }
+    }
+
     #[inline]
     pub(crate) fn edits(&self) -> impl Iterator<Item = ElementEdit<'_>> + Clone {
         self.elements
@@ -50,8 +66,11 @@ impl KeyUpdate {
     }
 
     /// Returns whether no other row changes with the head row.
-    pub(super) fn has_no_collections(&self) -> bool {
-        self.elements.is_none() && self.before.summary().is_none() && self.after.summary().is_none()
+    pub(crate) fn has_no_collections(&self) -> bool {
+        self.elements.is_none()
+            && self.made.is_none()
+            && self.before.summary().is_none()
+            && self.after.summary().is_none()
     }
 
     /// Returns the element at this position, or else the head row.
@@ -191,15 +210,8 @@ impl<'w> RowGatherer<'w> {
             .reader
             .locked_region_rows(state)
             .read_row(&head)?;
-        self.keys.push(KeyUpdate {
-            head,
-            token,
-            before: cell.clone(),
-            after: cell,
-            elements: None,
-            has_head_changed: false,
-            starts_empty: false,
-        });
+        self.keys
+            .push(KeyUpdate::new(head, token, (cell.clone(), cell)));
         Ok(self.keys.len() - 1)
     }
 

@@ -61,18 +61,44 @@ pub(super) struct EncodedElements {
     pub(super) growth: DataSize,
 }
 
-/// Collects the edits of one key at a time.
-struct KeyEditor<'e> {
-    edits: &'e mut EncodedElements,
+/// What a change does to the elements of one key.
+#[derive(Debug, Default)]
+pub(crate) struct KeyEdits {
+    /// At least one.
+    pub(crate) lists: SmallVec<EditList, 1>,
+    pub(crate) summary: KeySummary,
+    /// Whether none of the key's previous element rows stays visible.
+    pub(crate) starts_empty: bool,
+    pub(crate) edited_rows: usize,
+    /// The latest stamp of the written elements.
+    pub(crate) latest_stamp: u64,
+    pub(crate) growth: DataSize,
+    /// `None` if the key had no rank counts to keep up.
+    pub(crate) moved: Option<RankUpdates>,
+}
+
+/// Collects the edits of one key.
+struct KeyEditor {
+    edits: KeyEdits,
     list: EditListWriter,
     /// The encoded cell of the last edit.
     stored: Vec<u8>,
     /// For the names of an element's former and new index row.
     index_names: [Vec<u8>; 2],
-    latest_stamp: u64,
 }
 
-impl KeyEditor<'_> {
+impl KeyEditor {
+    #[inline]
+    fn new() -> KeyEditor {
+        let (list, [stored, index_names @ ..]) = BUFFERS.take();
+        KeyEditor {
+            edits: KeyEdits::default(),
+            list,
+            stored,
+            index_names,
+        }
+    }
+
     #[inline]
     fn put(&mut self, name: &[u8], cell: CellRef) {
         let mut stored = std::mem::take(&mut self.stored);
@@ -103,54 +129,65 @@ impl KeyEditor<'_> {
             .push(name, Some(stored).filter(|it| !it.is_empty()));
         self.edits.edited_rows += 1;
         let stamps = cell.writes().map(|(_, stamp)| stamp.0);
-        self.latest_stamp = stamps.fold(self.latest_stamp, u64::max);
+        self.edits.latest_stamp = stamps.fold(self.edits.latest_stamp, u64::max);
     }
 
     fn end_list(&mut self) {
-        let list = self.list.take();
-        self.edits
-            .lists
-            .push((self.edits.latest_stamps.len(), list));
+        self.edits.lists.push(self.list.take());
     }
 
-    fn end_key(&mut self) {
+    #[inline]
+    fn finish(mut self) -> KeyEdits {
         self.end_list();
+        let [old, new] = self.index_names;
+        BUFFERS.set((self.list, [self.stored, old, new]));
         self.edits
-            .latest_stamps
-            .push(std::mem::take(&mut self.latest_stamp));
     }
 }
 
 impl RowWriter<'_> {
-    /// Gives each key's head row its new summary, and moves the changes of its other rows to `edits`.
+    /// Gives each key's head row its new summary, and moves the changes of its other rows to `all`.
     pub(super) fn edit_keys(
         &self,
         state: &mut RegionState,
         mut updates: KeyUpdates,
         pages: &mut PageChanges,
-        edits: &mut EncodedElements,
+        all: &mut EncodedElements,
     ) -> Result<KeyUpdates, Fault> {
-        let (list, [stored, index_names @ ..]) = BUFFERS.take();
-        let mut editor = KeyEditor {
-            edits,
-            list,
-            stored,
-            index_names,
-            latest_stamp: 0,
-        };
-        for key in &mut updates {
-            self.edit_key(state, key, pages, &mut editor)?;
-            editor.end_key();
+        for (at, key) in updates.iter_mut().enumerate() {
+            let mut edits = match key.made.take() {
+                Some(made) => *made,
+                None => self.edit_key(state, key, pages)?,
+            };
+            all.lists
+                .extend(edits.lists.into_iter().map(|list| (at, list)));
+            all.edited_rows += edits.edited_rows;
+            all.latest_stamps.push(edits.latest_stamp);
+            all.moved.extend(edits.moved.into_iter().flatten());
+            all.growth.add(&edits.growth);
+            edits.summary.under = state.under;
+            key.after = Arc::new(key.after.with_summary(edits.summary));
+            (key.elements, key.starts_empty) = (None, edits.starts_empty);
         }
-        let [old, new] = editor.index_names;
-        BUFFERS.set((editor.list, [editor.stored, old, new]));
         Ok(updates)
     }
 
-    fn edit_key(
+    pub(super) fn edit_key(
         &self,
         state: &mut RegionState,
-        key: &mut KeyUpdate,
+        key: &KeyUpdate,
+        pages: &mut PageChanges,
+    ) -> Result<KeyEdits, Fault> {
+        let mut editor = KeyEditor::new();
+        self.edit_key_with(state, key, pages, &mut editor)?;
+        Ok(editor.finish())
+    }
+
+    #[inline]
+    fn edit_key_with(
+        &self,
+        state: &mut RegionState,
+        key: &KeyUpdate,
         pages: &mut PageChanges,
         editor: &mut KeyEditor,
     ) -> Result<(), Fault> {
@@ -159,7 +196,7 @@ impl RowWriter<'_> {
             before,
             after,
             ..
-        } = &*key;
+        } = key;
         let hash = |name: &[u8], cell: CellRef| element_hash(self.hash_seed, head, name, cell);
         let clear = added_tombstone_union(before, after);
         let summary = updated_key_summary(before, after, key.edits(), &state.clock, hash);
@@ -181,11 +218,11 @@ impl RowWriter<'_> {
         if clear.is_some() {
             state.ranks.get_mut().remove_counts_of_key(head);
         }
+        editor.edits.moved = (state.ranks.get_mut().has_counts_of_key(head)).then(Vec::new);
         derived.extend(self.build_deleted_counter_total_rows(state, key, &mut summary)?);
-        summary.under = state.under;
 
-        let has_hidden = |it: &KeySummary| it.hidden.is_some() || it.remembers;
-        let had_hidden = state.clear.is_some() || before.summary().is_some_and(has_hidden);
+        let had_hidden =
+            state.clear.is_some() || before.summary().is_some_and(KeySummary::awaits_cleanup);
         let is_dropped = deletes_all.is_some_and(|clear| {
             // Large values and the totals of counters need the purge.
             let needs_purge = had_hidden || summary.remembers || state.has_pages;
@@ -197,7 +234,7 @@ impl RowWriter<'_> {
         if is_dropped {
             summary.hidden = None;
         }
-        let may_hide = had_hidden || has_hidden(&summary);
+        let may_hide = had_hidden || summary.awaits_cleanup();
 
         // The summary counts every row but the hidden ones and those of indexes.
         let rows: u64 = summary.parts.iter().map(|part| part.rows).sum();
@@ -251,8 +288,7 @@ impl RowWriter<'_> {
                 editor.put(edit.name, edit.after);
             }
         }
-        key.after = Arc::new(after.with_summary(summary));
-        (key.elements, key.starts_empty) = (None, starts_empty);
+        (editor.edits.summary, editor.edits.starts_empty) = (summary, starts_empty);
         Ok(())
     }
 
@@ -314,11 +350,14 @@ impl RowWriter<'_> {
         pages: &mut PageChanges,
         editor: &mut KeyEditor,
     ) -> Result<(), Fault> {
-        let has_ranks = !state.ranks.get_mut().is_empty();
-        if has_ranks && holds_element(edit.before) != holds_element(edit.after) {
+        if let Some(moved) = &mut editor.edits.moved
+            && holds_element(edit.before) != holds_element(edit.after)
+        {
             let place = |cell| holds_element(cell).then(|| edit.row_key(head));
-            let moved = rank_updates_for_moved_row(place(edit.before), place(edit.after));
-            editor.edits.moved.extend(moved);
+            moved.extend(rank_updates_for_moved_row(
+                place(edit.before),
+                place(edit.after),
+            ));
         }
         let left = clear.and_then(|clear| edit.after.without(|dot| clear.contains(dot)));
         let shown = left.as_ref().map_or(edit.after, CellRef::from);
@@ -331,12 +370,12 @@ impl RowWriter<'_> {
         let [old_name, new_name] = std::mem::take(&mut editor.index_names);
         let row_of = |name: &[u8]| RowKey::element(head, index, &name[1..]);
         let stays = old == new && old_name == new_name;
-        if has_ranks && !stays {
+        if let Some(moved) = editor.edits.moved.as_mut().filter(|_| !stays) {
             let (old, new) = (
                 old.map(|_| row_of(&old_name)),
                 new.map(|_| row_of(&new_name)),
             );
-            (editor.edits.moved).extend(rank_updates_for_moved_row(old, new));
+            moved.extend(rank_updates_for_moved_row(old, new));
         }
         if old.is_some() && !stays {
             editor.put(&old_name, CellRef::Empty);

@@ -9,7 +9,7 @@ use redynamo_base::sort::IndirectSort;
 use redynamo_model::KeySet;
 use redynamo_model::row::next_row_key;
 use redynamo_storage::edits::split_element_row;
-use redynamo_storage::{CommitTicket, EditList};
+use redynamo_storage::{CommitTicket, Committer, EditList};
 
 /// Up to this many lists are searched linearly.
 const LINEAR_SEARCH_MAX_LISTS: usize = if cfg!(test) { 2 } else { 32 };
@@ -23,6 +23,8 @@ pub(crate) struct PendingRows {
     /// deletion. The remaining entries are indexed when a read needs them.
     rows: BTreeMap<Bytes, (Bytes, CommitTicket)>,
     sorted: usize,
+    /// The ticket of the latest whole list that does not name the rows that it removes, so that no overlay can hide them.
+    unnamed_removals: Option<CommitTicket>,
 }
 
 /// Calls `each` with the row key and the encoded row of each edit.
@@ -45,6 +47,25 @@ impl PendingRows {
         committed: CommitTicket,
     ) {
         self.submitted.push_back((ticket, head, list));
+        self.drop_committed(committed);
+    }
+
+    pub(crate) fn note_unnamed_removals(&mut self, ticket: CommitTicket) {
+        self.unnamed_removals = Some(ticket);
+    }
+
+    /// Commits the lists that cannot be overlaid. Call it before reading the store.
+    #[inline]
+    pub(crate) fn commit_unnamed_removals(&mut self, committer: &Committer) {
+        if let Some(ticket) = self.unnamed_removals.take() {
+            if ticket > committer.committed() {
+                committer.commit_pending();
+            }
+            self.drop_committed(committer.committed());
+        }
+    }
+
+    fn drop_committed(&mut self, committed: CommitTicket) {
         while matches!(self.submitted.front(), Some((oldest, ..)) if *oldest <= committed)
             && let Some((oldest, head, list)) = self.submitted.pop_front()
         {
@@ -61,25 +82,34 @@ impl PendingRows {
 
     /// Frees all memory if everything is `committed`.
     pub(crate) fn free_if_committed(&mut self, committed: CommitTicket) {
-        if self.submitted.back().is_some_and(|it| it.0 <= committed) {
+        let last = self
+            .submitted
+            .back()
+            .map(|it| it.0)
+            .max(self.unnamed_removals);
+        if last.is_some_and(|it| it <= committed) {
             *self = PendingRows::default();
         }
     }
 
     /// Removes and returns the rows of the given keys.
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> PendingRows {
+        let unnamed_removals = self.unnamed_removals;
         let all = std::mem::take(self).submitted.into_iter();
         let (submitted, others) = all.partition(|(_, head, _)| keys.contains_key_of_row(head));
-        self.submitted = others;
+        (self.submitted, self.unnamed_removals) = (others, unnamed_removals);
         PendingRows {
             submitted,
+            unnamed_removals,
             ..PendingRows::default()
         }
     }
 
     /// Merges back the uncommitted rows of reserved keys when their reservation ends.
     pub(crate) fn merge_back(&mut self, split_part: &mut PendingRows) {
+        let unnamed_removals = self.unnamed_removals.max(split_part.unnamed_removals);
         self.submitted = std::mem::take(self).submitted;
+        self.unnamed_removals = unnamed_removals;
         self.submitted.append(&mut split_part.submitted);
         let all = self.submitted.make_contiguous();
         all.sort_indirect_by_key(|(ticket, ..)| *ticket);

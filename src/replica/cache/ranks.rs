@@ -9,6 +9,7 @@
 //! keeps its key locked during the whole initial count. Storing the counts would add a row to every write.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -45,8 +46,10 @@ pub(crate) struct RankIndex {
 }
 
 impl RankIndex {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.known.is_empty()
+    #[inline]
+    pub(crate) fn has_counts_of_key(&self, head: &[u8]) -> bool {
+        let mut later = (self.known).range::<[u8], _>((Included(head), Unbounded));
+        (later.next()).is_some_and(|(first, _)| RowKey::belongs_to_key(first, head))
     }
 
     /// Sets whether a collection's rank counts are built in batches, between which the region's lock can be released, or all at

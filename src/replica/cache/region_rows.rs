@@ -168,6 +168,7 @@ impl<'a> RegionRows<'a> {
             self.latest_readable_ticket()?;
             return Ok((read_encoded_cell_or_empty(self.store, &head)?, None));
         }
+        self.commit_unnamed_removals();
         let is_edited = (self.state.pending.borrow())
             .may_have_edits_of(&head, self.cache.committer().committed());
         let Some(key) = self.store.get_key(&head)? else {
@@ -181,9 +182,14 @@ impl<'a> RegionRows<'a> {
     }
 
     fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
+        self.commit_unnamed_removals();
         let latest = self.latest_readable_ticket()?;
         let pending = self.state.pending.borrow_mut().get(row, latest);
         pending.map_or_else(|| read_encoded_cell_or_empty(self.store, row), Ok)
+    }
+
+    fn commit_unnamed_removals(&self) {
+        (self.state.pending.borrow_mut()).commit_unnamed_removals(self.cache.committer());
     }
 
     /// A commit may fail while the region is locked, so each read of the store checks anew.

@@ -1,15 +1,13 @@
 //! Stores the large values in intents as blobs. When an intent is applied, its rows refer to the same blobs, so the values are
 //! not copied.
 
-use bytes::Bytes;
-
 use super::blob::Blob;
 use super::{LargeValueStore, may_be_paged};
-use redynamo_base::invariant::check;
+use crate::intent_payload::{EvaluatedPart, encode_parts};
 use redynamo_causality::StringData;
 use redynamo_causality::text::LargeString;
 use redynamo_model::intent::{Intent, replace_value_data, value_placeholder};
-use redynamo_model::{Delta, Fault, PartChanges};
+use redynamo_model::{Delta, Fault};
 use redynamo_storage::{CommitTicket, DamagedPart};
 
 impl LargeValueStore {
@@ -28,23 +26,13 @@ impl LargeValueStore {
         self.with_large_body_in_blob(Intent::encode_deltas(deltas)?)
     }
 
-    /// Encodes what [`Self::encode_intent_payload`] would for the deltas of these parts, whose size is about `bytes`. All values must
-    /// be inline.
+    /// Like [`Self::encode_intent_payload`], for parts whose deltas have about `bytes`. All values must be inline.
     pub fn encode_inline_parts(
         &self,
-        parts: &[PartChanges],
+        parts: &mut [EvaluatedPart],
         bytes: usize,
     ) -> Result<Vec<StringData>, Fault> {
-        let mut body = Vec::with_capacity(bytes);
-        parts.iter().for_each(|part| part.put_delta(&mut body));
-        let encode_deltas =
-            || Intent::encode_deltas(&Vec::from_iter(parts.iter().map(PartChanges::to_delta)));
-        let pieces = vec![Bytes::from(body).into()];
-        check!(
-            encode_deltas().is_ok_and(|it| it == pieces),
-            "a step's changes are encoded differently from its deltas"
-        );
-        self.with_large_body_in_blob(pieces)
+        self.with_large_body_in_blob(vec![encode_parts(parts, bytes, self.sizes.message).into()])
     }
 
     fn with_large_body_in_blob(

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::Reclaimer;
 use crate::Replica;
 use crate::cache::row_cache::copy_and_decode_cell;
+use crate::intent_payload::decode_deltas;
 use crate::tombstone_index::{TombstoneCounts, deleted_counter_elements, dots_of_deleted_counter};
 use redynamo_base::id::Region;
 use redynamo_base::kind::RowRole;
@@ -152,7 +153,9 @@ impl Replica {
         let mut proposed = BTreeSet::new();
         for intent in self.intents.all() {
             if intent.parts().any(|part| part.region == region) {
-                let rows = intent.deltas()?.into_iter().flat_map(|delta| delta.rows);
+                let rows = decode_deltas(&intent)?
+                    .into_iter()
+                    .flat_map(|delta| delta.rows);
                 proposed.extend(rows.map(|(row, _)| row));
             }
         }

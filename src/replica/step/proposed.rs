@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use super::{StepEvaluator, StepScope};
 use crate::AcceptedWrites;
 use crate::cache::region_rows::RegionRows;
+use crate::intent_payload::EvaluatedPart;
 use crate::region::RegionState;
 use redynamo_base::id::{ActorId, Region};
 use redynamo_causality::{Dot, Moment};
@@ -22,7 +23,7 @@ impl StepEvaluator<'_> {
         scope: StepScope,
         accessed_keys: &RefCell<Vec<KeyId>>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
-    ) -> Result<(T, Vec<PartChanges>), E> {
+    ) -> Result<(T, Vec<EvaluatedPart>), E> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
         self.with_regions_held(scope, Some(accessed_keys), |held| {
             loop {
@@ -40,17 +41,24 @@ impl StepEvaluator<'_> {
                 if !held.try_claim_dots(&changes) {
                     continue;
                 }
+                let makes_lists = self.store.is_format_raised();
                 let mut parts = Vec::with_capacity(changes.len());
                 for ((region, state), (keys, counter)) in
                     held.states.iter_mut().zip(changes.into_values())
                 {
                     let counters = state.counter + 1..=counter;
-                    parts.push(PartChanges {
+                    let mut changes = PartChanges {
                         region: *region,
                         actor: self.issue_dots_up_to(state, counter)?.actor,
                         counters,
                         keys,
-                    });
+                    };
+                    // A restart would leave these dots unused.
+                    state.effort.forbid_interrupts();
+                    let made = (makes_lists)
+                        .then(|| self.apply_path.make_lists(state, &mut changes))
+                        .flatten();
+                    parts.push(EvaluatedPart { changes, made });
                 }
                 return Ok((answer, parts));
             }

@@ -32,7 +32,9 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         | redynamo_peer::StepRequest::AcceptNumbered { intent, .. } = &**step
         && let Some(stored) = node.replica().intents().get(&intent.id)
     {
-        for mut delta in stored.deltas().unwrap_or_default() {
+        for mut delta in
+            redynamo_replica::intent_payload::decode_deltas(&stored).unwrap_or_default()
+        {
             let whole = |_: &_, piece: &StringData| {
                 Ok(piece.read(0..piece.len()).ok().map(StringData::from))
             };

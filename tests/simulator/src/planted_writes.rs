@@ -3,6 +3,7 @@
 use redynamo_model::Delta;
 use redynamo_model::intent::Intent;
 use redynamo_peer::{DeltaRequest, Request, Response, StepRequest, StepResponse};
+use redynamo_replica::intent_payload::decode_deltas;
 
 fn intent_of(request: &Request) -> Option<&Intent> {
     let Request::Step(step) = request else {
@@ -34,7 +35,7 @@ pub(super) fn is_acknowledgement(response: &Response) -> bool {
 /// Returns the deltas that `request` asks a replica to store.
 pub(super) fn deltas_of(request: &Request) -> Vec<Delta> {
     match intent_of(request) {
-        Some(intent) => intent.deltas().unwrap_or_default(),
+        Some(intent) => decode_deltas(intent).unwrap_or_default(),
         None => request.delta().into_iter().cloned().collect(),
     }
 }
@@ -57,7 +58,7 @@ pub(super) fn change_deltas(request: &mut Request, change: impl Fn(&mut Delta)) 
             if let StepRequest::Accept { intent } | StepRequest::AcceptNumbered { intent, .. } =
                 &mut **step
                 && !intent.is_large()
-                && let Ok(mut deltas) = intent.deltas()
+                && let Ok(mut deltas) = decode_deltas(intent)
             {
                 deltas.iter_mut().for_each(change);
                 if let Ok(pieces) = Intent::encode_deltas(&deltas) {

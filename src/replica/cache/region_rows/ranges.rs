@@ -227,6 +227,7 @@ impl RegionRows<'_> {
             _ => {}
         }
         let rest = (end != WalkEnd::Complete).then(|| {
+            self.commit_unnamed_removals();
             let stored = if scan.descends {
                 self.store
                     .iter_range_back(Space::Data, &scan.from, &scan.to)
@@ -363,6 +364,7 @@ impl RegionRows<'_> {
         scan: &RangeScan,
         limit: usize,
     ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
+        self.commit_unnamed_removals();
         let page = self
             .store
             .page(Space::Data, &scan.from..&scan.to, scan.descends, limit)?;

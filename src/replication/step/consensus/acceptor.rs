@@ -1,7 +1,5 @@
 //! An owner's side of consensus: it stores intents and fences, and reports them to a new coordinator.
 
-use std::sync::Arc;
-
 use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
@@ -21,15 +19,16 @@ pub(crate) fn accept_intent(
     intent: Intent,
     is_divisible: bool,
 ) -> StepResponseFuture {
-    let (began, intent) = (Instant::now(), Arc::new(intent));
-    let accepted = consensus.replica.intents().accept(intent.clone());
-    if accepted.is_ok() {
-        consensus
-            .publisher
-            .on_intent_stored_or_removed(&intent, true);
-    }
-    let syncs = intent.needs_fsync() && !is_divisible;
-    ack_intent_or_fence(consensus, accepted, intent.terms(), syncs)
+    let began = Instant::now();
+    let acknowledged = match consensus.replica.intents().accept(intent) {
+        Ok((ticket, intent)) => {
+            (consensus.publisher).on_intent_stored_or_removed(&intent, true);
+            let syncs = intent.needs_fsync() && !is_divisible;
+            ack_intent_or_fence(consensus, ticket, intent.terms(), syncs)
+        }
+        Err(rejection) => refuse(rejection),
+    };
+    acknowledged
         .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
         .boxed()
 }
@@ -45,22 +44,27 @@ pub(crate) fn accept_fences(
         .replica
         .intents()
         .accept_fences_and_intents(fences, intents);
-    ack_intent_or_fence(consensus, accepted, terms.into_iter(), true)
+    accepted.map_or_else(refuse, |ticket| {
+        ack_intent_or_fence(consensus, ticket, terms.into_iter(), true)
+    })
+}
+
+fn refuse(rejection: Rejection) -> StepResponseFuture {
+    ready_response(match rejection {
+        Rejection::Deposed(terms) => StepResponse::Deposed { terms },
+        Rejection::Fault(_) => StepResponse::Declined,
+    })
 }
 
 /// Acknowledges an accepted intent or fence once it is stored and no other node holds a conflicting lease. See rule 14 (read
 /// leases).
 fn ack_intent_or_fence(
     consensus: &Consensus,
-    accepted: Result<CommitTicket, Rejection>,
+    ticket: CommitTicket,
     terms: impl Iterator<Item = (Partition, Term)>,
     sync_to_disk: bool,
 ) -> StepResponseFuture {
-    let stored = match accepted {
-        Ok(ticket) => calls::ack_when_stored(consensus, ticket, sync_to_disk),
-        Err(Rejection::Deposed(terms)) => return ready_response(StepResponse::Deposed { terms }),
-        Err(Rejection::Fault(_)) => return ready_response(StepResponse::Declined),
-    };
+    let stored = calls::ack_when_stored(consensus, ticket, sync_to_disk);
     let leases = consensus.given_leases.clone();
     let forbidden =
         Vec::from_iter(terms.filter(|(at, term)| leases.has_lease_blocking_term(*at, *term)));
@@ -92,7 +96,7 @@ pub(crate) async fn grant_terms_and_report_intents(
     };
     let votes = !replica.identity().is_amnesiac();
     let (fences, mut intents) = replica.intents().snapshot_fences_and_intents(is_wanted);
-    calls::offer_large_intent_data(consensus, from, &mut intents).ok()?;
+    calls::prepare_intents_for(consensus, from, &mut intents).ok()?;
     let mut digests = Vec::new();
     let needs_digest = |region: &Region| db.is_some() && is_wanted(*region);
     for region in Vec::from_iter(replica.regions().filter(needs_digest)) {

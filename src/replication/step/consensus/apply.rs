@@ -10,8 +10,9 @@ use redynamo_base::sort::set_of;
 use redynamo_commands::core::caching::WriterId;
 use redynamo_model::changed_keys::count_rows;
 use redynamo_model::intent::Intent;
-use redynamo_model::{Delta, Fault, KeySet, PartChanges};
+use redynamo_model::{Delta, Fault, KeySet};
 use redynamo_replica::Replica;
+use redynamo_replica::intent_payload::EvaluatedPart;
 
 /// What a step changes in one region: as this node has evaluated it, or as an intent has it.
 pub(crate) trait CommittedPart: Send + Sync {
@@ -22,21 +23,21 @@ pub(crate) trait CommittedPart: Send + Sync {
     fn apply_to(self, replica: &Replica, now: u64) -> Result<(), Fault>;
 }
 
-impl CommittedPart for PartChanges {
+impl CommittedPart for EvaluatedPart {
     fn region(&self) -> Region {
-        self.region
+        self.changes.region
     }
 
     fn row_count(&self) -> usize {
-        count_rows(&self.keys)
+        count_rows(&self.changes.keys)
     }
 
     fn first_row(&self) -> Option<&Bytes> {
-        self.keys.first().map(|key| &key.head)
+        self.changes.keys.first().map(|key| &key.head)
     }
 
     fn key_set(&self) -> KeySet {
-        PartChanges::key_set(self)
+        self.changes.key_set()
     }
 
     fn apply_to(self, replica: &Replica, now: u64) -> Result<(), Fault> {

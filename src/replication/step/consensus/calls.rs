@@ -13,10 +13,12 @@ use redynamo_base::id::NodeId;
 use redynamo_base::metrics;
 use redynamo_base::timeouts::replication::{LIVENESS_CHECK, STEP_POLL};
 use redynamo_base::wire::Wire;
+use redynamo_cluster::EDIT_LISTS;
 use redynamo_model::intent::Intent;
 use redynamo_model::{Delta, Fault};
 use redynamo_peer::env::blocking;
 use redynamo_peer::{Request, Response, StepRequest, StepResponse};
+use redynamo_replica::intent_payload::{self, DecodedPart, decode_parts};
 use redynamo_storage::{CommitTicket, SyncPolicy};
 
 pub type StepResponseFuture = BoxFuture<'static, StepResponse>;
@@ -41,7 +43,7 @@ pub(crate) fn send_step_request(
     }
     let next = view.next_hop(node);
     if !view.nodes.contains_key(&next)
-        || offer_large_intent_data(consensus, next, request.intents_mut()).is_err()
+        || prepare_intents_for(consensus, next, request.intents_mut()).is_err()
     {
         return ready(StepResponse::Declined).boxed();
     }
@@ -174,12 +176,18 @@ pub(crate) fn check_deposed_and_record_terms(
     true
 }
 
-/// Replaces the large data in `intents` with references (loans), by which `peer` fetches it separately.
-pub(crate) fn offer_large_intent_data(
+/// Gives `intents` a form that `peer` reads, and replaces their large data with references (loans), by which it fetches that
+/// separately.
+pub(crate) fn prepare_intents_for(
     consensus: &Consensus,
     peer: NodeId,
     intents: &mut [Intent],
 ) -> Result<(), Fault> {
+    if !consensus.core.view.load().supports(peer, EDIT_LISTS) {
+        for intent in &mut *intents {
+            intent_payload::replace_lists_with_deltas(intent)?;
+        }
+    }
     // The peer fetches the intents in turn, and a loan outlasts its idle time only while its region makes progress.
     let shared_region = intents.first().map(|it| it.id.region);
     let pieces = intents.iter_mut().flat_map(|it| &mut it.pieces);
@@ -210,19 +218,28 @@ pub(crate) async fn try_fetch_large_intent_data(
     true
 }
 
-/// Decodes an intent's deltas, on a blocking thread if the intent is large.
-pub async fn decode_intent_deltas(
+/// Like [`decode_intent_parts`], for those who merge the parts.
+pub(crate) async fn decode_intent_deltas(
     consensus: &Consensus,
     intent: &Intent,
 ) -> Result<Vec<Delta>, Fault> {
+    let parts = decode_intent_parts(consensus, intent).await?.into_iter();
+    parts.map(DecodedPart::into_delta).collect()
+}
+
+/// Decodes an intent's parts, on a blocking thread if the intent is large.
+pub async fn decode_intent_parts(
+    consensus: &Consensus,
+    intent: &Intent,
+) -> Result<Vec<DecodedPart>, Fault> {
     if !intent.is_large() {
-        return intent.deltas();
+        return decode_parts(intent);
     }
     let (_in_progress, intent) = (
         consensus.core.progress.begin(intent.id.region),
         intent.clone(),
     );
-    blocking(&*consensus.core.env, move || intent.deltas())
+    blocking(&*consensus.core.env, move || decode_parts(&intent))
         .await
         .unwrap_or(Err(Fault::Stopped))
 }

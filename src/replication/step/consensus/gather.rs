@@ -26,6 +26,7 @@ use redynamo_cluster::{APPLIED_WRITES, ClusterView};
 use redynamo_model::intent::Intent;
 use redynamo_model::{Delta, KeySet};
 use redynamo_peer::{Gathered, StepRequest, StepResponse};
+use redynamo_replica::intent_payload::decode_deltas;
 
 /// The number of regions pulled from one peer concurrently.
 const MAX_CONCURRENT_PULLS: usize = 16;
@@ -172,7 +173,7 @@ impl<'a> Gathering<'a> {
         let small = intents
             .iter()
             .filter(|it| it.id.needs_majority() && !it.is_large());
-        for deltas in small.flat_map(Intent::deltas) {
+        for deltas in small.flat_map(decode_deltas) {
             add_issued_dots(&mut issued, &deltas);
         }
         ahead.retain(|region, theirs| {

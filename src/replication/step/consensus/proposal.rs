@@ -33,9 +33,10 @@ use redynamo_cluster::ClusterView;
 use redynamo_commands::core::caching::WriterId;
 use redynamo_commands::core::session::Quorum;
 use redynamo_model::intent::{Intent, IntentPart};
-use redynamo_model::{Delta, Fault, KeySet, PartChanges};
+use redynamo_model::{Delta, Fault, KeySet};
 use redynamo_peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use redynamo_replica::Rejection;
+use redynamo_replica::intent_payload::EvaluatedPart;
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
@@ -106,7 +107,7 @@ pub(crate) struct StepCommandInfo {
 struct IntentProposal {
     intent: Arc<Intent>,
     /// What the intent holds, as this node has evaluated it. If it is empty, the intent is decoded.
-    changes: Vec<PartChanges>,
+    changes: Vec<EvaluatedPart>,
     /// The cluster view when replication began. Ownership changes wait until it is dropped.
     view: Arc<ClusterView>,
     /// One of the intent's regions for each distinct set of owners. Its regions normally share their owners, but may not if the
@@ -152,17 +153,19 @@ pub(crate) fn group_deltas_into_intents(
 /// have large values, which only the intent has in the form to store.
 fn group_changes_into_intents(
     consensus: &Consensus,
-    changes: Vec<(IntentPart, PartChanges)>,
+    changes: Vec<(IntentPart, EvaluatedPart)>,
     all_parts: &[IntentPart],
     replies: &Bytes,
-) -> Result<Vec<(Intent, Vec<PartChanges>)>, Fault> {
+) -> Result<Vec<(Intent, Vec<EvaluatedPart>)>, Fault> {
     let pages = consensus.replica.large_values();
     let sizes = pages.size_thresholds();
     let bytes = changes
         .iter()
-        .map(|(_, it)| it.approx_bytes_if_inline(sizes.paged));
+        .map(|(_, it)| it.changes.approx_bytes_if_inline(sizes.paged));
     let Some(bytes) = bytes.sum::<Option<usize>>() else {
-        let deltas = changes.into_iter().map(|(part, it)| (part, it.to_delta()));
+        let deltas = changes
+            .into_iter()
+            .map(|(part, it)| (part, it.changes.to_delta()));
         let intents = group_deltas_into_intents(consensus, deltas.collect(), all_parts, replies)?;
         return Ok(intents.into_iter().map(|it| (it, Vec::new())).collect());
     };
@@ -170,8 +173,9 @@ fn group_changes_into_intents(
         .first()
         .filter(|_| bytes > sizes.message)
         .map(|part| consensus.core.begin_large_operation(part.region));
-    let encode = |parts: &mut [PartChanges]| {
-        pages.encode_inline_parts(parts, bytes / all_parts.len() * parts.len())
+    let encode = |parts: &mut [EvaluatedPart]| {
+        let share = bytes / all_parts.len() * parts.len();
+        pages.encode_inline_parts(parts, share)
     };
     group_by_owners(consensus, changes, (all_parts, replies), encode)
 }
@@ -210,7 +214,7 @@ fn group_by_owners<T>(
 /// published before any owner learns of the commit, and so could take them for sent.
 pub(crate) async fn replicate_and_apply_step(
     consensus: &Arc<Consensus>,
-    changes: Vec<(IntentPart, PartChanges)>,
+    changes: Vec<(IntentPart, EvaluatedPart)>,
     (replies, messages): (Bytes, PubSubBatch),
     contents: StepCommandInfo,
     quorum: Quorum,
@@ -299,7 +303,7 @@ impl StepProposal {
     /// Sends the intents to the owners, and returns once a majority has stored each.
     pub(crate) async fn propose(
         &mut self,
-        intents: Vec<(Intent, Vec<PartChanges>)>,
+        intents: Vec<(Intent, Vec<EvaluatedPart>)>,
     ) -> Result<(), StepCommitError> {
         let consensus = self.consensus.clone();
         for (intent, changes) in intents {
@@ -455,16 +459,17 @@ impl IntentProposal {
     fn store_and_send_to_owners(
         consensus: &Arc<Consensus>,
         intent: Intent,
-        changes: Vec<PartChanges>,
+        mut changes: Vec<EvaluatedPart>,
         may_skip_disk_sync: bool,
     ) -> Result<IntentProposal, Rejection> {
-        let (view, intent) = (consensus.core.view.load_full(), Arc::new(intent));
+        let view = consensus.core.view.load_full();
         check!(
             !is_intent_applied(&consensus.core, &intent),
             "step {} was applied before it was proposed",
             intent.id.dot
         );
-        let ticket = consensus.replica.intents().accept(intent.clone())?;
+        let (ticket, intent) = consensus.replica.intents().accept(intent)?;
+        (changes.iter_mut()).for_each(|part| part.share_keys_with(&intent));
         check!(
             intent.parts().all(|part| {
                 let fence = consensus.replica.intents().fence(part.region);

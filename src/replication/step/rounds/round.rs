@@ -33,7 +33,8 @@ use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Answer, CommandError};
 use redynamo_model::intent::{IntentPart, KeyId};
-use redynamo_model::{Draft, Fault, KeySet, PartChanges};
+use redynamo_model::{Draft, Fault, KeySet};
+use redynamo_replica::intent_payload::EvaluatedPart;
 use redynamo_replica::{AccessRequest, ExpectedDuration, StepScope};
 use redynamo_resp::Reply;
 
@@ -294,7 +295,7 @@ impl Round {
         &mut self,
         rounds: &Rounds,
         effects: &mut Vec<PendingEffects>,
-    ) -> Result<(RoundEvaluation, Vec<(IntentPart, PartChanges)>), DraftDropReason> {
+    ) -> Result<(RoundEvaluation, Vec<(IntentPart, EvaluatedPart)>), DraftDropReason> {
         let Round {
             guard,
             jobs,
@@ -389,9 +390,9 @@ impl Round {
         // `changes` and `terms` are both sorted by region, and cover every region of the draft.
         let parts = changes.into_iter().zip(&evaluated.terms);
         let parts = parts
-            .map(|(changes, (&region, &term))| {
-                let dot = changes.last_dot();
-                (IntentPart { region, term, dot }, changes)
+            .map(|(part, (&region, &term))| {
+                let dot = part.changes.last_dot();
+                (IntentPart { region, term, dot }, part)
             })
             .collect();
         Ok((evaluated, parts))
@@ -401,14 +402,14 @@ impl Round {
         mut self,
         rounds: &Arc<Rounds>,
         evaluated: RoundEvaluation,
-        changes: Vec<(IntentPart, PartChanges)>,
+        changes: Vec<(IntentPart, EvaluatedPart)>,
         mut effects: Vec<PendingEffects>,
     ) {
         let parts: Vec<IntentPart> = changes.iter().map(|(part, _)| *part).collect();
         check!(
             changes
                 .iter()
-                .flat_map(|(_, changes)| &changes.keys)
+                .flat_map(|(_, part)| &part.changes.keys)
                 .all(|changed| {
                     KeyId::of_row(&changed.head).is_some_and(|key| self.guard.may_write(&key))
                 }),

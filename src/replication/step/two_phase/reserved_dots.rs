@@ -139,7 +139,7 @@ async fn commit_unused_dots(two_phase: Arc<TwoPhase>) {
     drop(
         proposal::replicate_and_apply_step(
             &two_phase.consensus,
-            parts.iter().map(|it| (*it, nothing(it))).collect(),
+            parts.iter().map(|it| (*it, nothing(it).into())).collect(),
             Default::default(),
             contents,
             Quorum::PLAIN,
