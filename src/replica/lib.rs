@@ -84,7 +84,7 @@ pub use self::intake::AcceptedWrites;
 pub(crate) use self::intake::WriteAcceptance;
 pub(crate) use self::intent_log::IntentLog;
 pub use self::intent_log::{Rejection, STEP_KEYS, downgrade_stored_intents};
-use self::intent_payload::{EvaluatedPart, ListedPart};
+use self::intent_payload::EvaluatedPart;
 pub(crate) use self::long_work::LongWorkRegistry;
 use self::long_work::RegionAccess;
 pub use self::long_work::{AccessRequest, ExpectedDuration, ROW_BYTES};
@@ -516,12 +516,6 @@ impl Replica {
             self.validate_and_apply_delta(&mut state, &part.to_delta(), now, false, None)?;
         }
         Ok(())
-    }
-
-    /// Stores the edit lists of another node's committed step. Returns false if the part must be merged as a delta instead.
-    pub fn try_apply_lists(&self, part: &mut ListedPart, now: u64) -> Result<bool, Fault> {
-        let mut state = self.lock_or_reserve(part.region, &|| part.key_set(), false)?;
-        self.row_writer().try_apply_lists(&mut state, part, now)
     }
 
     /// Like [`Replica::apply`], but also stores the delta as a hint for the unreachable `owner`, in the same batch.

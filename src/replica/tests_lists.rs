@@ -1,7 +1,7 @@
 //! Tests that an owner which stores a coordinator's edit lists gets what merging their delta gives, and logs them once.
 
 use redynamo_base::kind::RowTag;
-use redynamo_model::intent::{Intent, IntentPart};
+use redynamo_model::intent::{Intent, IntentPart, KeyId};
 use redynamo_storage::{DiskOptions, DiskStore};
 
 use super::*;
@@ -37,7 +37,7 @@ fn intent_of(coordinator: &Replica, part: &mut EvaluatedPart) -> Intent {
 fn follow(owner: &Replica, intent: &Intent) -> bool {
     let mut part = decode_parts(intent).unwrap().pop().unwrap();
     let is_stored = match &mut part {
-        DecodedPart::Lists(lists) => owner.try_apply_lists(lists, 0).unwrap(),
+        DecodedPart::Lists(lists) => lists.try_apply(owner, 0).unwrap(),
         DecodedPart::Delta(_) => false,
     };
     if !is_stored {
@@ -274,4 +274,36 @@ fn a_damaged_payload_is_decoded_or_refused_without_a_panic() {
         }
     }
     assert!(refused > 5_000, "{refused}");
+}
+
+#[test]
+fn an_owners_watches_and_feeds_see_each_element_that_a_step_edits() {
+    let ((_, coordinator), (_, follower)) = (new(1), new(2));
+    let step = |verbs: &[Verb]| {
+        let commands = Vec::from_iter(verbs.iter().map(|verb| (*verb, "a", false)));
+        let mut part = evaluate(&coordinator, &commands).unwrap();
+        follow(&follower, &intent_of(&coordinator, &mut part));
+        coordinator.apply_own_part(part, 0).unwrap();
+    };
+    step(&[Verb::Put(0, 1)]);
+
+    let head = RowKey::head(REGION.db, b"a");
+    let (key, watches) = (KeyId::of_row(&head).unwrap(), follower.watches());
+    let cell = follower.reader().read_cell(REGION, &head).unwrap();
+    watches.watch_and_get_digest_offset(key, &cell, 0, 7);
+    step(&[Verb::Put(1, 1), Verb::Remove(1)]);
+    assert_eq!(watches.digest_offset(key), None);
+
+    let mut feed = BatchFeed::new(vec![REGION], 1 << 20);
+    feed.cut(&follower, false).unwrap();
+    step(&[Verb::PutAll(1, 3, 1)]);
+    let changes = feed
+        .cut(&follower, false)
+        .unwrap()
+        .pop()
+        .map(|it| it.changes);
+    let Some(RegionDifference::Logged(rows)) = changes else {
+        panic!("the feed has logged nothing");
+    };
+    assert_eq!(rows.into_sorted().unwrap().1.len(), 3);
 }

@@ -12,7 +12,8 @@
 //! A list means the same as a [`Change`] for each edit. It also tells the store two things, which spare it from reading:
 //!
 //! - A **whole** list leaves the key with no elements but those that it writes. The store forgets the earlier ones, so it does not
-//!   log the removals. A short one is a [packed run](crate::pack), which the cache and the tables take as it is.
+//!   log the removals. A short one is a [packed run](crate::pack), which the cache and the tables take as it is. Removals of
+//!   length 0 stand for any, which only the newest format can store.
 //! - A batch that changes the head of a key with elements has a list for that key, which may be empty. A head that comes without
 //!   one replaces a packed key.
 
@@ -32,6 +33,7 @@ const PARTIAL: u8 = 0;
 const WHOLE: u8 = 1;
 const PACKED: u8 = 2;
 const AFTER_REMOVALS: u8 = 3;
+const UNNAMED_REMOVALS: [u8; 2] = [AFTER_REMOVALS, 0];
 
 /// The most writes in a packed list. The memtable may have to unpack a list, and its size is counted as it is logged.
 const MAX_PACKED_EDITS: usize = if cfg!(test) { 12 } else { 128 };
@@ -213,9 +215,17 @@ impl EditList {
         self.0.len() <= 1
     }
 
-    /// Returns whether the list replaces all elements without naming those that it removes.
-    pub(crate) fn has_implied_removals(&self) -> bool {
-        self.is_whole() && self.split_removals().0.is_empty()
+    /// Marks a whole list whose writer does not know the names of the elements that it removes.
+    pub fn with_unnamed_removals(&self) -> EditList {
+        EditList(carve(2 + self.0.len(), |out| {
+            out.extend(UNNAMED_REMOVALS);
+            out.extend_from_slice(self.split_removals().1);
+        }))
+    }
+
+    #[inline]
+    pub fn has_unnamed_removals(&self) -> bool {
+        self.0.starts_with(&UNNAMED_REMOVALS)
     }
 
     /// Returns all elements that the key has afterwards, if this is a short whole list.
@@ -229,7 +239,7 @@ impl EditList {
     #[inline]
     pub fn unpacked(&self) -> UnpackedEdits<'_> {
         let (removals, list) = self.split_removals();
-        if removals.is_empty() && self.packed().is_none() {
+        if list.len() == self.0.len() && self.packed().is_none() {
             return UnpackedEdits(Cow::Borrowed(&self.0));
         }
         let mut all = [&[PARTIAL], removals].concat();
@@ -342,7 +352,7 @@ impl Change {
     }
 }
 
-/// Replaces each edit list by a change for each of its rows. A whole list must name the rows that it removes.
+/// Replaces each edit list by a change for each of its rows. Unnamed removals stay, as a list that writes nothing.
 pub fn one_change_per_row(batch: Batch) -> Batch {
     let mut rows = Vec::with_capacity(batch.len());
     for change in batch {
@@ -350,6 +360,10 @@ pub fn one_change_per_row(batch: Batch) -> Batch {
             rows.push(change);
             continue;
         };
+        if list.has_unnamed_removals() {
+            let nothing = EditList::of_run(PackedRun::default()).with_unnamed_removals();
+            rows.push(Change::edit_elements(change.key.clone(), nothing));
+        }
         let edits = list.unpacked();
         rows.extend(edits.iter().map(|edit| Change {
             value: edit.value.map(|value| edits.share(value)),
@@ -422,7 +436,14 @@ mod tests {
             prop_assert_eq!(read(&EditList::of_run(PackedRun::new(&after))), Vec::from_iter(elements));
 
             last.retain(|_, value| !is_whole || value.is_some());
-            prop_assert_eq!(BTreeMap::from_iter(read(&list.without_implied_removals())), last);
+            prop_assert_eq!(&BTreeMap::from_iter(read(&list.without_implied_removals())), &last);
+            prop_assert!(!list.has_unnamed_removals());
+            if is_whole {
+                let unnamed = list.with_unnamed_removals();
+                prop_assert!(unnamed.is_whole() && unnamed.has_unnamed_removals());
+                prop_assert_eq!(unnamed.without_implied_removals(), list.without_implied_removals());
+                prop_assert_eq!(BTreeMap::from_iter(read(&unnamed)), last);
+            }
         }
 
         #[test]

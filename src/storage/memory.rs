@@ -360,18 +360,15 @@ fn rows_between<'a>(
 }
 
 fn apply(rows: &mut Rows, batch: Batch) {
-    for change in batch {
+    for change in one_change_per_row(batch) {
         let rows = &mut rows[change.space as usize];
-        // A list that names removals must name them all, since a store of the former format has nothing else to go by.
-        if (change.edit_list()).is_some_and(|list| list.has_implied_removals()) {
-            let elements = next_row_key(&change.key)..RowKey::key_upper_bound(&change.key);
-            rows.extract_if(elements, |_, _| true).for_each(drop);
-        }
-        for Change { key, value, .. } in one_change_per_row(vec![change]) {
-            match value {
-                Some(value) => drop(rows.insert(key, value)),
-                None => drop(rows.remove(&key)),
+        match change.value {
+            Some(_) if change.is_edit_list => {
+                let elements = next_row_key(&change.key)..RowKey::key_upper_bound(&change.key);
+                rows.extract_if(elements, |_, _| true).for_each(drop);
             }
+            Some(value) => drop(rows.insert(change.key, value)),
+            None => drop(rows.remove(&change.key)),
         }
     }
 }

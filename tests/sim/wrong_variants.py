@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that tests catch wrong variants of archives, links, undo and write-back: `wrong_variants.py [--check | --build | NAME...]`.
+"""Checks that tests catch wrong variants of archives, links, undo, edit lists and write-back: `wrong_variants.py [--check | --build | NAME...]`.
 
 These bugs lie inside a node, where no test can plant them. So a copy of the source gets all of them, each behind a
 switch, and is built once. `--check` only checks that they still fit the source.
@@ -28,9 +28,10 @@ KEY_WRITER, BLOCKS, SWEEP = "src/storage/tables/key_writer.rs", "src/storage/tab
 EDITS, DRAFTS = "src/model/element_edits.rs", "src/replica/apply/drafts.rs"
 KEY_TESTS, DRAFT_TESTS, FEED_TESTS, PURGE_TESTS = "disk::key_tests", "collections::drafts", "intake::feed", "collections::purge"
 RUN, PACK_TESTS, CACHE_TESTS = "src/storage/pack/run.rs", "pack::tests", "tests::cache"
+LISTS, LIST_TESTS, REPEAT_TESTS = "src/replica/apply/lists.rs", "drafts::lists", "a_row_within_a_logged_intent"
 # Unit tests, which have fixed seeds, and their crates.
-UNIT_TESTS = dict.fromkeys([KEY_TESTS, PACK_TESTS], "storage") | dict.fromkeys(
-    [DRAFT_TESTS, FEED_TESTS, PURGE_TESTS, CACHE_TESTS, "collections::"], "replica")
+UNIT_TESTS = dict.fromkeys([KEY_TESTS, PACK_TESTS, REPEAT_TESTS], "storage") | dict.fromkeys(
+    [DRAFT_TESTS, LIST_TESTS, FEED_TESTS, PURGE_TESTS, CACHE_TESTS, "collections::"], "replica")
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -143,6 +144,15 @@ VARIANTS = {
     "a-draft-overwrites-a-changed-head": Variant(DRAFT_TESTS, [(DRAFTS, "head.dots().eq(key.before.dots())", "(WRONG || @)")]),
     "a-draft-overwrites-changed-elements": Variant(DRAFT_TESTS, [(DRAFTS, "head.summary() == key.before.summary()", "(WRONG || @)")]),
     "a-draft-is-committed-after-its-delta": Variant(DRAFT_TESTS, [(DRAFTS, "part.counters.clone().any(is_known)", "@ && !WRONG")]),
+    "lists-are-stored-over-other-versions": Variant(LIST_TESTS, [(LISTS, "!= key.base", "@ && !WRONG")]),
+    "lists-are-stored-after-their-delta": Variant(LIST_TESTS, [(LISTS, "state.clock.contains(*dot)", "@ && !WRONG")]),
+    "lists-are-made-over-hidden-rows": Variant(LIST_TESTS, [(LISTS, ".is_some_and(KeySummary::awaits_cleanup)", "@ && !WRONG")]),
+    "lists-leave-rank-counts-behind": Variant(LIST_TESTS, [(LISTS, "edits.moved.is_some()", "WRONG || @")]),
+    "lists-pass-a-watch": Variant(LIST_TESTS, [(LISTS, "self.watches.any_in(region)", "@ && !WRONG")]),
+    "lists-pass-a-feed": Variant(LIST_TESTS, [(LISTS, "!state.feeds.is_empty()", "@ && !WRONG")]),
+    "a-miss-reads-rows-that-a-queued-list-removes": Variant(LIST_TESTS, [
+        ("src/replica/cache/pending.rs", "if list.has_unnamed_removals()", "@ && !WRONG")]),
+    "a-repeat-is-not-compared": Variant(REPEAT_TESTS, [("src/storage/wal/repeats.rs", "both.split_at(key.len()) == (key, value)", "WRONG || @")]),
 }
 
 

@@ -248,7 +248,7 @@ fn apply_lists_or_return_delta(
         && node.replica().is_valid_region(region)
         && !(executor.transfers()).are_keys_busy(region, &|| lists.key_set())
         && (executor.scripts().running().slow_script_holding(region)).is_none()
-        && node.replica().try_apply_lists(lists, now_ms)?
+        && lists.try_apply(node.replica(), now_ms)?
     {
         return Ok(None);
     }

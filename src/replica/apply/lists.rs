@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 
 use super::key_updates::{KeyUpdate, KeyUpdates};
 use super::{GainedDots, KeyEdits, RowWriter};
+use crate::Replica;
 use crate::intent_payload::{ListedPart, MAX_LISTED_DOTS, MadeEdits};
 use crate::pages::PageChanges;
 use crate::region::{RegionState, makes_siblings};
@@ -19,6 +20,14 @@ use redynamo_model::{ChangedKey, Fault, PartChanges, RowSource};
 /// Returns whether a replica stores rows of a key that its peers may lack although they have the same versions.
 fn has_local_rows(head: &Cell) -> bool {
     (head.summary()).is_some_and(KeySummary::awaits_cleanup)
+}
+
+impl ListedPart {
+    /// Stores the lists of another node's committed step. Returns false, and changes nothing, if the part must be merged instead.
+    pub fn try_apply(&mut self, replica: &Replica, now: u64) -> Result<bool, Fault> {
+        let mut state = replica.lock_or_reserve(self.region, &|| self.key_set(), false)?;
+        replica.row_writer().try_apply_lists(&mut state, self, now)
+    }
 }
 
 impl RowWriter<'_> {
@@ -97,8 +106,8 @@ impl RowWriter<'_> {
             && (edits.moved.is_some() || !state.ranks.borrow().has_counts_of_key(&key.head))
     }
 
-    /// Stores another node's lists without reading any element. Returns false, and changes nothing, if the part must be merged.
-    pub(crate) fn try_apply_lists(
+    /// Reads only the head rows: equal digests mean equal elements.
+    fn try_apply_lists(
         &self,
         state: &mut RegionState,
         part: &mut ListedPart,
@@ -133,23 +142,20 @@ impl RowWriter<'_> {
             }
             updates.push(update);
         }
-        let mut has_unnamed_removals = false;
         for (update, key) in updates.iter_mut().zip(&mut part.keys) {
             let stamps = key.change.new.iter().map(|version| version.stamp);
             let of_elements = key.edits.as_ref().map(|it| Stamp(it.latest_stamp));
             self.stamps.observe_stamps(stamps.chain(of_elements), now);
-            if let Some(edits) = &key.edits {
-                self.arrivals.record_key(update.token);
-                has_unnamed_removals |=
-                    update.before.summary().is_some() && edits.lists[0].is_whole();
-            }
             update.made = key.edits.take();
+            if let Some(edits) = &mut update.made {
+                self.arrivals.record_key(update.token);
+                let has_rows = update.before.summary().is_some();
+                for list in (edits.lists.iter_mut()).filter(|it| has_rows && it.is_whole()) {
+                    *list = list.with_unnamed_removals();
+                }
+            }
         }
-        let ticket = self.apply_updates(state, region, updates, gained, None)?;
-        if has_unnamed_removals {
-            state.pending.get_mut().note_unnamed_removals(ticket);
-        }
-        state.last_confirmed = ticket;
+        state.last_confirmed = self.apply_updates(state, region, updates, gained, None)?;
         (state.applied).add_interval(actor, *part.counters.start(), *part.counters.end());
         Ok(true)
     }

@@ -23,7 +23,7 @@ pub(crate) struct PendingRows {
     /// deletion. The remaining entries are indexed when a read needs them.
     rows: BTreeMap<Bytes, (Bytes, CommitTicket)>,
     sorted: usize,
-    /// The ticket of the latest whole list that does not name the rows that it removes, so that no overlay can hide them.
+    /// The ticket of the latest list with unnamed removals.
     unnamed_removals: Option<CommitTicket>,
 }
 
@@ -46,15 +46,14 @@ impl PendingRows {
         ticket: CommitTicket,
         committed: CommitTicket,
     ) {
+        if list.has_unnamed_removals() {
+            self.unnamed_removals = Some(ticket);
+        }
         self.submitted.push_back((ticket, head, list));
         self.drop_committed(committed);
     }
 
-    pub(crate) fn note_unnamed_removals(&mut self, ticket: CommitTicket) {
-        self.unnamed_removals = Some(ticket);
-    }
-
-    /// Commits the lists that cannot be overlaid. Call it before reading the store.
+    /// Commits the lists whose removals are unnamed, since no overlay can hide those rows. Call it before reading the store.
     #[inline]
     pub(crate) fn commit_unnamed_removals(&mut self, committer: &Committer) {
         if let Some(ticket) = self.unnamed_removals.take() {
@@ -82,12 +81,7 @@ impl PendingRows {
 
     /// Frees all memory if everything is `committed`.
     pub(crate) fn free_if_committed(&mut self, committed: CommitTicket) {
-        let last = self
-            .submitted
-            .back()
-            .map(|it| it.0)
-            .max(self.unnamed_removals);
-        if last.is_some_and(|it| it <= committed) {
+        if self.submitted.back().is_some_and(|it| it.0 <= committed) {
             *self = PendingRows::default();
         }
     }

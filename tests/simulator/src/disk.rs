@@ -173,6 +173,11 @@ impl Store for SimDisk {
         self.wear.lock().written / 256 % 2 == 1
     }
 
+    fn is_format_raised(&self) -> bool {
+        // In turns, so that each run has steps as deltas too, and owners that turn lists into deltas.
+        self.wear.lock().written / 256 % 5 != 4
+    }
+
     fn get_key(&self, row: &[u8]) -> Result<Option<StoredKey>, StoreError> {
         const MAX_ROWS: usize = 40;
         let Some(head) = self.get(Space::Data, row)? else {

@@ -228,7 +228,7 @@ impl Oracle {
                 claims.insert(Term { number, node });
             }
         }
-        for change in batch.iter().filter(|change| change.space == Space::Data) {
+        for change in (batch.iter()).filter(|it| it.space == Space::Data && !it.is_edit_list) {
             let Some(value) = &change.value else { continue };
             if RowKey::tag_and_element(&change.key)
                 .is_some_and(|(tag, _)| tag.role() == RowRole::Index)
