@@ -33,8 +33,6 @@ use redynamo_ring::{Slot, Token};
 
 /// The maximum number of keys requested per page.
 const MAX_PAGE_KEYS: u32 = 10_000;
-/// Reading a page of up to this many keys takes less than handing it to another thread and back.
-const MAX_KEYS_READ_IN_PLACE: u32 = 128;
 
 /// Which partitions a keyspace-wide command covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -355,10 +353,6 @@ impl KeyScanner<'_> {
             }
             Ok((found, end))
         };
-        // A filter may pass over any number of keys.
-        if count <= MAX_KEYS_READ_IN_PLACE && type_filter.is_none() {
-            return scan();
-        }
         blocking(&*self.core.env, scan)
             .await
             .ok_or(KeyspaceCommandError::Stopping)?
