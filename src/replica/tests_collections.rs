@@ -209,10 +209,11 @@ fn deleting_a_large_set_replicates_a_single_row_and_purges_the_members_later() {
 #[test]
 fn a_deleted_set_whose_members_are_cached_needs_no_purge() {
     let (_, mine) = new(1);
+    run(&mine, |draft| write(draft, "large", &"v".repeat(20_000))).unwrap();
     (0..15).for_each(|n| drop(add(&mine, "k", &n.to_string())));
     let delta = run(&mine, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     add(&mine, "k", "3").unwrap();
-    assert_eq!((delta.rows.len(), stored(&mine)), (1, 2));
+    assert_eq!((delta.rows.len(), stored(&mine)), (1, 3));
     assert_eq!(members(&mine, "k"), ["3"]);
     assert_eq!(mine.reclaimer().keys_to_purge(REGION), [""; 0]);
 }

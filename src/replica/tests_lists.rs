@@ -46,6 +46,18 @@ fn follow(owner: &Replica, intent: &Intent) -> bool {
     is_stored
 }
 
+/// Replaces each value in pages by its length, since their ids are each replica's own.
+fn comparable(versions: &[Version]) -> Vec<Version> {
+    let mut versions = versions.to_vec();
+    let values = versions
+        .iter_mut()
+        .flat_map(|it| it.payload.value_data_mut());
+    for value in values.filter(|it| it.as_large().is_some()) {
+        *value = Bytes::from(value.len().to_string()).into();
+    }
+    versions
+}
+
 /// Reads the keys as commands do, which sees writes that are not committed: by ranges, by ranks or row by row.
 fn read_uncommitted(replica: &Replica, way: u64) -> Vec<(Bytes, Vec<Version>)> {
     let (state, mut found) = (replica.regions.lock(REGION), Vec::new());
@@ -69,7 +81,7 @@ fn read_uncommitted(replica: &Replica, way: u64) -> Vec<(Bytes, Vec<Version>)> {
             let read = |row: Bytes| {
                 (
                     row.clone(),
-                    rows.read_row(&row).unwrap().versions().to_vec(),
+                    comparable(rows.read_row(&row).unwrap().versions()),
                 )
             };
             found.extend(names.into_iter().map(read));
@@ -84,8 +96,13 @@ fn assert_same_rows(twins: [&Replica; 2], seed: u64) {
         let counts =
             |it: &KindSummary| (it.kind, it.rows, it.count, it.shares, it.ending, it.digest);
         let rows = all_rows(replica).into_iter();
-        let rows =
-            rows.map(|(row, cell, parts)| (row, cell, Vec::from_iter(parts.iter().map(counts))));
+        let rows = rows.map(|(row, cell, parts)| {
+            (
+                row,
+                comparable(&cell),
+                Vec::from_iter(parts.iter().map(counts)),
+            )
+        });
         let rows = Vec::from_iter(rows);
         replica.audit_memory_against_store();
         let state = replica.regions.lock(REGION);
@@ -105,6 +122,9 @@ fn follow_beside_merging(follower: &Replica, seed: u64) -> [usize; 2] {
         // Such a key has rank counts, and its deletion leaves rows to purge.
         if rng.chance(0.1) {
             commands.extend((0..20).map(|field| (Verb::Put(field, 1), "a", false)));
+        }
+        if rng.chance(0.05) {
+            commands.push((Verb::Put(rng.below(4), 20_000), "b", false));
         }
         let Some(mut part) = evaluate(&coordinator, &commands) else {
             continue;
@@ -149,6 +169,15 @@ fn follow_beside_merging(follower: &Replica, seed: u64) -> [usize; 2] {
         }
     }
     assert_same_rows(twins, seed);
+    let pages = |it: &Replica| {
+        sweep(it);
+        it.committer.commit_pending();
+        it.store()
+            .range(Space::Pages, b"", b"", usize::MAX)
+            .unwrap()
+            .len()
+    };
+    assert_eq!(pages(follower), pages(&merging), "seed {seed}");
     // Lists may bring dots of versions that came and went, which the delta leaves to anti-entropy.
     assert!(clock(follower).covers(&clock(&merging)), "seed {seed}");
     counts

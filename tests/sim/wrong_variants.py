@@ -147,6 +147,7 @@ VARIANTS = {
     "lists-are-stored-over-other-versions": Variant(LIST_TESTS, [(LISTS, "!= key.base", "@ && !WRONG")]),
     "lists-are-stored-after-their-delta": Variant(LIST_TESTS, [(LISTS, "state.clock.contains(*dot)", "@ && !WRONG")]),
     "lists-are-made-over-hidden-rows": Variant(LIST_TESTS, [(LISTS, ".is_some_and(KeySummary::awaits_cleanup)", "@ && !WRONG")]),
+    "lists-leave-hidden-rows": Variant(LIST_TESTS, [(LISTS, "!it.summary.awaits_cleanup()", "WRONG || @")]),
     "lists-leave-rank-counts-behind": Variant(LIST_TESTS, [(LISTS, "edits.moved.is_some()", "WRONG || @")]),
     "lists-pass-a-watch": Variant(LIST_TESTS, [(LISTS, "self.watches.any_in(region)", "@ && !WRONG")]),
     "lists-pass-a-feed": Variant(LIST_TESTS, [(LISTS, "!state.feeds.is_empty()", "@ && !WRONG")]),

@@ -12,6 +12,7 @@ use crate::intent_payload::{ListedPart, MAX_LISTED_DOTS, MadeEdits};
 use crate::pages::PageChanges;
 use crate::region::{RegionState, makes_siblings};
 use crate::row_hashes::merkle_hash_change;
+use redynamo_base::invariant::check;
 use redynamo_causality::{Cell, CellRef, Dot, KeySummary, Stamp};
 use redynamo_model::changed_keys::count_rows;
 use redynamo_model::summarize::added_tombstones;
@@ -52,9 +53,14 @@ impl RowWriter<'_> {
                 let cells = (key.before.clone(), key.after.clone());
                 let mut update = KeyUpdate::new(key.head.clone(), token, cells);
                 update.elements = key.elements.take();
-                let made = self.edit_key(state, &update, &mut PageChanges::default());
+                let mut pages = PageChanges::default();
+                let made = self.edit_key(state, &update, &mut pages);
                 key.elements = update.elements;
-                edits = Some(Box::new(made.ok().filter(|it| !it.summary.remembers)?));
+                // Writing over a hidden row may free its pages, which no list can say.
+                edits = Some(Box::new(
+                    made.ok().filter(|it| !it.summary.awaits_cleanup())?,
+                ));
+                check!(pages.is_empty(), "an edit list of {region} needs pages");
             }
             Some(MadeEdits {
                 base,
@@ -73,8 +79,6 @@ impl RowWriter<'_> {
             let mut dots = after.dots().chain(superseded.iter().copied());
             dots.all(|dot| is_issued(dot) || before.contains_dot(dot))
         };
-        // A longer value may be in pages on one replica, and inline on another.
-        let max_bytes = self.pages.size_thresholds().edited;
         let has_siblings = |before, after: &Cell| {
             after.value_versions().count() > 1 || makes_siblings(before, after)
         };
@@ -86,8 +90,8 @@ impl RowWriter<'_> {
             && added_tombstones(&key.before, &key.after).all(deletes_all)
             && key.edits().all(|it| {
                 has_known_dots(it.before, it.after, it.superseded_unheld())
-                    && !it.before.has_value_above(max_bytes)
-                    && !it.after.has_value_above(max_bytes)
+                    && !self.pages.needs_paging(it.before)
+                    && !self.pages.needs_paging(it.after)
                     && !(it.after.decoded()).is_some_and(|after| has_siblings(it.before, after))
             })
     }
@@ -98,11 +102,8 @@ impl RowWriter<'_> {
 
     /// Returns whether this replica may store lists that were made from the versions that the key has here.
     pub(super) fn can_use(&self, state: &RegionState, key: &KeyUpdate, edits: &KeyEdits) -> bool {
-        let deletes_all = || added_tombstones(&key.before, &key.after).next().is_some();
         state.clear.is_none()
             && !has_local_rows(&key.before)
-            // Only the purge frees the pages of a deleted collection.
-            && !(state.has_pages && edits.summary.hidden.is_none() && deletes_all())
             && (edits.moved.is_some() || !state.ranks.borrow().has_counts_of_key(&key.head))
     }
 

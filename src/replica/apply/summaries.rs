@@ -9,8 +9,9 @@ use smallvec::SmallVec;
 use super::storing::put_cell_for_storage;
 use super::{KeyUpdate, KeyUpdates, RowWriter};
 use crate::cache::ranks::{RankUpdates, rank_updates_for_moved_row};
+use crate::cache::row_cache::decode_into_scratch;
 use crate::data_size::DataSize;
-use crate::pages::PageChanges;
+use crate::pages::{PageChanges, may_have_pages};
 use crate::region::{RegionState, makes_siblings};
 use crate::row_hashes::element_hash;
 use redynamo_base::kind::RowTag;
@@ -224,8 +225,8 @@ impl RowWriter<'_> {
         let had_hidden =
             state.clear.is_some() || before.summary().is_some_and(KeySummary::awaits_cleanup);
         let is_dropped = deletes_all.is_some_and(|clear| {
-            // Large values and the totals of counters need the purge.
-            let needs_purge = had_hidden || summary.remembers || state.has_pages;
+            // The totals of counters need the purge.
+            let needs_purge = had_hidden || summary.remembers;
             let is_hidden = |it: ElementEdit| it.after.dots().any(|dot| clear.contains(dot));
             !needs_purge
                 && !key.edits().any(is_hidden)
@@ -306,8 +307,8 @@ impl RowWriter<'_> {
         Ok(())
     }
 
-    /// Begins a key's list with the removal of all its rows, if the cache can name them. A deleted key then needs no purge, which
-    /// would read each row from the store and log it again.
+    /// Begins a key's list with the removal of all its rows, if the cache can name them and none has pages to free. A deleted key
+    /// then needs no purge, which would read each row from the store and log it again.
     fn remove_cached_rows(
         &self,
         state: &RegionState,
@@ -329,6 +330,7 @@ impl RowWriter<'_> {
                 freed
                     .account_for_removal(row.len() - 1, name, stored)
                     .is_ok()
+                    && !self.may_be_in_pages(name, stored)
                     && name_bytes < MAX_DROPPED_NAME_BYTES
             });
         if is_complete {
@@ -337,6 +339,16 @@ impl RowWriter<'_> {
             editor.list.clear();
         }
         is_complete
+    }
+
+    /// Goes by the size of the value, so that all replicas agree.
+    #[inline]
+    fn may_be_in_pages(&self, name: &[u8], stored: &[u8]) -> bool {
+        let is_large = || match CellRef::read(stored) {
+            Some(cell) => self.pages.needs_paging(cell),
+            None => decode_into_scratch(stored).map_or(true, |it| self.pages.needs_paging(&it)),
+        };
+        (name.first().copied().and_then(RowTag::of)).is_some_and(may_have_pages) && is_large()
     }
 
     /// Moves the index row of an element, and notes how the element and that row change the ranks. `clear` is the range tombstone
