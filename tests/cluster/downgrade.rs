@@ -150,9 +150,11 @@ mod long {
                 assert!(!node.dir.join("damaged").exists());
                 downgrade(node);
             });
+            // A coordinator of format 6 must send this node what 0.4.0 reads.
+            fill(&cluster.nodes[2], 5 + at);
         }
         for node in &cluster.nodes {
-            check(node, 4);
+            check(node, 7);
             assert!(!node.log().contains("damaged"), "{}", node.log());
         }
     }
