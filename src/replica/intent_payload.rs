@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
@@ -26,6 +27,7 @@ use redynamo_base::id::{ActorId, Region};
 use redynamo_base::invariant::check;
 use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_causality::dot::read_dots;
+use redynamo_causality::key_summary::Bounds;
 use redynamo_causality::{Cell, Dot, KeySummary, RowChange, StringData, Version};
 use redynamo_model::delta::{put_region, read_region};
 use redynamo_model::intent::Intent;
@@ -229,7 +231,12 @@ impl ListedKey {
 }
 
 fn read_edits(lists: SmallVec<EditList, 1>, reader: &mut Reader) -> Decoded<KeyEdits> {
-    let (summary, starts_empty) = (KeySummary::read(reader)?, reader.u8()? != 0);
+    let (mut summary, starts_empty) = (KeySummary::read(reader)?, reader.u8()? != 0);
+    // The cache keeps the summary, and slices would keep the whole intent with it.
+    for bounds in summary.parts.iter_mut().flat_map(|part| &mut part.bounds) {
+        let [first, last] = [&bounds.first, &bounds.last].map(|it| Bytes::copy_from_slice(it));
+        *bounds = Arc::new(Bounds { first, last });
+    }
     let (edited_rows, latest_stamp) = (reader.varint()?, reader.u64()?);
     let mut growth = [0; 4];
     for number in &mut growth {

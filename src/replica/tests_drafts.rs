@@ -22,6 +22,7 @@ enum Verb {
     Remove(u64),
     Increment(u64),
     Score(u64, u64),
+    Push(u64),
     Expire(u64),
     Refill(u64),
     Delete,
@@ -83,6 +84,11 @@ fn perform(draft: &mut Draft, verb: Verb, key: &str) -> Result<(), Fault> {
         Verb::Score(number, score) => {
             draft.open_key_for_write(key, Kind::Zset)?;
             draft.update_score(key, &field(number), |_| Some(score as f64))?;
+        }
+        Verb::Push(place) => {
+            draft.open_key_for_write(key, Kind::List)?;
+            let (value, ttl) = (Bytes::from("v"), Ttl::Set(Deadline::Never));
+            draft.put_element(key, Kind::List, &place.to_be_bytes(), value, ttl)?;
         }
         Verb::Expire(number) => {
             draft.set_element_deadline(key, Kind::Hash, &field(number), Deadline::At(1 << 40))?;

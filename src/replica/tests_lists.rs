@@ -336,3 +336,17 @@ fn an_owners_watches_and_feeds_see_each_element_that_a_step_edits() {
     };
     assert_eq!(rows.into_sorted().unwrap().1.len(), 3);
 }
+
+#[test]
+fn a_cached_list_does_not_keep_its_intent_in_memory() {
+    let ((_, coordinator), (_, follower)) = (new(1), new(2));
+    let pushes = Vec::from_iter((0..20).map(|place| (Verb::Push(place), "a", false)));
+    let intent = intent_of(&coordinator, &mut evaluate(&coordinator, &pushes).unwrap());
+    assert!(follow(&follower, &intent));
+    let head = RowKey::head(REGION.db, b"a");
+    let cell = follower.reader().read_cell(REGION, &head).unwrap();
+    let bounds = cell.summary().unwrap().parts[0].bounds.clone().unwrap();
+    let payload = intent.pieces[0].inline_bytes().as_ptr_range();
+    assert_eq!(bounds.last, 19_u64.to_be_bytes()[..]);
+    assert!(!payload.contains(&bounds.first.as_ptr()) && !payload.contains(&bounds.last.as_ptr()));
+}
