@@ -187,12 +187,16 @@ impl Store for SimDisk {
         // For half of the keys, so that each run has both ways of reading.
         if row.get(8).is_some_and(|token| token % 2 == 0) {
             let (from, to) = (next_row_key(row), RowKey::key_upper_bound(row));
-            let rows = self.range(Space::Data, &from, &to, MAX_ROWS)?;
+            let rows = self.rows.range(Space::Data, &from, &to, MAX_ROWS)?;
             let mut packer = Packer::default();
             for (element, value) in &rows {
                 packer.push(&element[row.len() - 1..], value);
             }
-            elements = (rows.len() < MAX_ROWS).then(|| packer.take().into());
+            // A larger key stands for one that is not packed, of which the store on disk reads only the head row.
+            if rows.len() < MAX_ROWS {
+                self.note_read(rows.len());
+                elements = Some(packer.take().into());
+            }
         }
         Ok(Some(StoredKey { head, elements }))
     }
