@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! list        0 · edit…  |  whole list  |  3 · length · removal… · whole list
-//! whole list  1 · edit…  |  2 · run
+//! whole list  2 · run  |  4 · (length · run)…
 //! edit        name length · value length + 1, or 0 for a removal · name · value        (lengths are varints)
 //! ```
 //!
@@ -12,8 +12,8 @@
 //! A list means the same as a [`Change`] for each edit. It also tells the store two things, which spare it from reading:
 //!
 //! - A **whole** list leaves the key with no elements but those that it writes. The store forgets the earlier ones, so it does not
-//!   log the removals. A short one is a [packed run](crate::pack), which the cache and the tables take as it is. Removals of
-//!   length 0 stand for any, which only the newest format can store.
+//!   log the removals. Its elements are sorted and [packed](crate::pack), in one run or in blocks, and the memtable and the tables
+//!   take them as they are. Removals of length 0 stand for any, which only the newest format can store.
 //! - A batch that changes the head of a key with elements has a list for that key, which may be empty. A head that comes without
 //!   one replaces a packed key.
 
@@ -23,20 +23,18 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::pack::{MAX_HEAD_BYTES, PackedRun, Packer};
+use super::pack::{BLOCK_BYTES, MAX_HEAD_BYTES, PackedRun, Packer, take, take_number};
 use super::{Batch, Change, Space};
-use redynamo_base::codec::{put_varint, split_varint};
+use redynamo_base::codec::{put_bytes, put_varint, split_varint};
 use redynamo_base::scratch::carve;
 use redynamo_model::RowKey;
+use redynamo_model::name::HASH_BYTES;
 
 const PARTIAL: u8 = 0;
-const WHOLE: u8 = 1;
 const PACKED: u8 = 2;
 const AFTER_REMOVALS: u8 = 3;
+const BLOCKS: u8 = 4;
 const UNNAMED_REMOVALS: [u8; 2] = [AFTER_REMOVALS, 0];
-
-/// The most writes in a packed list. The memtable may have to unpack a list, and its size is counted as it is logged.
-const MAX_PACKED_EDITS: usize = if cfg!(test) { 12 } else { 128 };
 
 /// An encoded list of edits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +60,6 @@ pub struct EditListWriter {
     edits: Vec<u8>,
     /// The removals of a whole list.
     removals: Vec<u8>,
-    count: usize,
     is_whole: bool,
 }
 
@@ -82,7 +79,6 @@ impl EditListWriter {
             return put_edit(&mut self.removals, name, None);
         }
         put_edit(&mut self.edits, name, value);
-        self.count += 1;
     }
 
     pub fn size_bytes(&self) -> usize {
@@ -95,23 +91,18 @@ impl EditListWriter {
         if edits.is_empty() && !self.is_whole {
             return EditList::EMPTY;
         }
-        let is_short = self.count <= MAX_PACKED_EDITS && edits.len() <= MAX_HEAD_BYTES;
         let list = carve(16 + removals.len() + edits.len(), |out| {
             if !removals.is_empty() {
                 out.push(AFTER_REMOVALS);
-                put_varint(out, removals.len() as u64);
-                out.extend_from_slice(removals);
+                put_bytes(out, removals);
             }
-            if self.is_whole && is_short {
-                out.push(PACKED);
-                let mut packer = Packer::appending_to(std::mem::take(out));
-                for edit in last_edits_in_order(edits) {
-                    packer.push(edit.name, edit.value.unwrap_or_default());
-                }
-                *out = packer.take();
-            } else {
-                out.push(if self.is_whole { WHOLE } else { PARTIAL });
+            if !self.is_whole {
+                out.push(PARTIAL);
                 out.extend_from_slice(edits);
+            } else if edits.len() <= MAX_HEAD_BYTES {
+                put_as_run(edits, out);
+            } else {
+                put_as_blocks(edits, out);
             }
         });
         self.clear();
@@ -122,8 +113,32 @@ impl EditListWriter {
     pub fn clear(&mut self) {
         self.edits.clear();
         self.removals.clear();
-        (self.count, self.is_whole) = (0, false);
+        self.is_whole = false;
     }
+}
+
+fn put_as_run(edits: &[u8], out: &mut Vec<u8>) {
+    out.push(PACKED);
+    let mut packer = Packer::appending_to(std::mem::take(out));
+    for edit in last_edits_in_order(edits) {
+        packer.push(edit.name, edit.value.unwrap_or_default());
+    }
+    *out = packer.take();
+}
+
+fn put_as_blocks(edits: &[u8], out: &mut Vec<u8>) {
+    out.push(BLOCKS);
+    let mut packer = Packer::default();
+    for edit in last_edits_in_order(edits) {
+        if packer.size_bytes() >= BLOCK_BYTES {
+            let mut block = packer.take();
+            put_bytes(out, &block);
+            block.clear();
+            packer = Packer::appending_to(block);
+        }
+        packer.push(edit.name, edit.value.unwrap_or_default());
+    }
+    put_bytes(out, &packer.take());
 }
 
 #[inline]
@@ -235,19 +250,62 @@ impl EditList {
         list.strip_prefix(&[PACKED]).map(PackedRun::new)
     }
 
+    /// Returns the runs of a whole list, in order.
+    #[inline]
+    pub fn runs(&self) -> impl Iterator<Item = PackedRun<'_>> {
+        let (_, list) = self.split_removals();
+        let mut blocks = list.strip_prefix(&[BLOCKS]).unwrap_or_default();
+        let blocks = std::iter::from_fn(move || {
+            let len = take_number(&mut blocks).ok()?;
+            take(&mut blocks, len).ok().map(PackedRun::new)
+        });
+        self.packed().into_iter().chain(blocks)
+    }
+
+    /// Returns the runs that may hold names of `[from, to]`. An empty `to` means no upper bound.
+    pub(crate) fn runs_within(&self, (from, to): (&[u8], &[u8])) -> SmallVec<PackedRun<'_>, 4> {
+        let mut runs = SmallVec::from_iter(self.runs());
+        let later = runs.get(1..).unwrap_or_default();
+        let first = later.partition_point(|run| !run.begins_after(from));
+        let last = later.partition_point(|run| to.is_empty() || !run.begins_after(to));
+        runs.truncate(last + 1);
+        runs.drain(..first.min(runs.len()));
+        runs
+    }
+
+    /// Returns the edits that are not packed: those of a partial list, or the removals of a whole one.
+    #[inline]
+    fn loose_edits(&self) -> &[u8] {
+        let partial = self.0.strip_prefix(&[PARTIAL]);
+        partial.unwrap_or_else(|| self.split_removals().0)
+    }
+
     /// Returns all edits, including the removals of a whole list.
     #[inline]
     pub fn unpacked(&self) -> UnpackedEdits<'_> {
-        let (removals, list) = self.split_removals();
-        if list.len() == self.0.len() && self.packed().is_none() {
+        if !self.is_whole() {
             return UnpackedEdits(Cow::Borrowed(&self.0));
         }
-        let mut all = [&[PARTIAL], removals].concat();
-        match self.packed() {
-            Some(run) => run.for_each(|name, value| put_edit(&mut all, name, Some(value))),
-            None => all.extend_from_slice(list.get(1..).unwrap_or_default()),
+        let mut all = [&[PARTIAL], self.loose_edits()].concat();
+        for run in self.runs() {
+            run.for_each(|name, value| put_edit(&mut all, name, Some(value)));
         }
         UnpackedEdits(Cow::Owned(all.into()))
+    }
+
+    /// Returns the length of the longest name, if that is above `max_len`.
+    pub(crate) fn name_len_above(&self, max_len: usize) -> Option<usize> {
+        // A run has all bytes of a name but its hash.
+        let may_hold_one = |bytes: &[u8]| bytes.len() + HASH_BYTES > max_len;
+        if !may_hold_one(&self.0) {
+            return None;
+        }
+        let lengths = read_edits(self.loose_edits()).map(|edit| edit.name.len());
+        let mut longest = lengths.max().unwrap_or(0);
+        for run in self.runs().filter(|run| may_hold_one(run.bytes())) {
+            run.for_each(|name, _| longest = longest.max(name.len()));
+        }
+        (longest > max_len).then_some(longest)
     }
 
     /// Returns the list for those who know what it means that it is whole.
@@ -257,24 +315,22 @@ impl EditList {
 
     /// Appends the run that this list makes of `former`.
     pub fn put_edited_run(&self, former: PackedRun, out: &mut Vec<u8>) {
-        if let Some(run) = self.packed() {
-            return out.extend_from_slice(run.bytes());
+        if self.is_whole() {
+            return (self.runs()).for_each(|run| out.extend_from_slice(run.bytes()));
         }
-        let former = (!self.is_whole()).then_some(former);
-        let edits = last_edits_in_order(self.split_removals().1.get(1..).unwrap_or_default());
-        (former.unwrap_or_default()).put_edited(edits.map(|it| (it.name, it.value)), out);
+        let edits = last_edits_in_order(self.loose_edits());
+        former.put_edited(edits.map(|it| (it.name, it.value)), out);
     }
 
     /// Returns the value that the list gives an element, or `Some(None)` if it removes it.
     pub fn find(&self, name: &[u8]) -> Option<Option<Bytes>> {
-        let (removals, list) = self.split_removals();
-        let last_of = |edits| read_edits(edits).filter(|edit| edit.name == name).last();
-        let written = match self.packed() {
-            Some(run) => run.with_value(name, |it| it.map(Bytes::copy_from_slice).map(Some)),
-            None => last_of(list.get(1..).unwrap_or_default())
-                .map(|edit| edit.value.map(|it| self.0.slice_ref(it))),
-        };
-        written.or_else(|| last_of(removals).map(|_| None))
+        let in_run = |run: &PackedRun| run.with_value(name, |it| it.map(Bytes::copy_from_slice));
+        if let Some(value) = self.runs_within((name, name)).first().and_then(in_run) {
+            return Some(Some(value));
+        }
+        let edits = read_edits(self.loose_edits());
+        let last = edits.filter(|edit| edit.name == name).last()?;
+        Some(last.value.map(|it| self.0.slice_ref(it)))
     }
 }
 
@@ -330,7 +386,7 @@ impl Change {
         }
     }
 
-    /// Returns how many entries the change adds to the memtable's trees at most. A whole list is sorted only when it is read.
+    /// Returns how many entries the change adds to the memtable's trees at most. A whole list stays packed.
     pub fn sorted_row_count(&self) -> usize {
         let list = self.edit_list().filter(|list| !list.is_whole());
         list.map_or(1, |list| list.unpacked().iter().count())
@@ -409,6 +465,16 @@ mod tests {
         list.unpacked().iter().map(owned).collect()
     }
 
+    #[test]
+    fn a_long_whole_list_is_packed_in_blocks_and_its_format_is_stable() {
+        let edit = |name: u8| (vec![1, name], Some(vec![7; BLOCK_BYTES]));
+        let list = list_of(&Vec::from_iter([3, 1, 2, 4].map(edit)), true);
+        let block = |name: u8| [&[209, 1, 0, 2, 1, name, 200, 1, 0, 0, 0][..], &[7; 200]].concat();
+        let blocks = [1, 2, 3, 4].map(block).concat();
+        assert_eq!(list.bytes()[..], [&[BLOCKS], &blocks[..]].concat());
+        assert_eq!(list.runs_within((&[1, 2, 0], &[1, 3])).len(), 2);
+    }
+
     proptest! {
         #[test]
         fn a_partial_list_returns_its_edits_in_order(edits in any_edits()) {
@@ -426,6 +492,7 @@ mod tests {
                 prop_assert_eq!(list.find(name), Some(value.clone().map(Bytes::from)));
             }
             prop_assert_eq!((list.find(&[9]), list.is_whole()), (None, is_whole));
+            prop_assert_eq!(list.name_len_above(8), last.keys().map(Vec::len).filter(|len| *len > 8).max());
 
             let (mut before, mut after) = (Vec::new(), Vec::new());
             list_of(&former, false).put_edited_run(PackedRun::default(), &mut before);
@@ -451,6 +518,7 @@ mod tests {
             let list = EditList(raw.into());
             read(&list.without_implied_removals());
             list.find(&[1]);
+            list.name_len_above(2);
             list.put_edited_run(PackedRun::default(), &mut Vec::new());
         }
     }

@@ -78,7 +78,6 @@ pub use tree::HashTree;
 
 use redynamo_base::limits;
 use redynamo_base::limits::MAX_ROW_KEY_BYTES;
-use redynamo_model::name::HASH_BYTES;
 
 /// A key reserved in every keyspace for the store's own metadata.
 pub(crate) const RESERVED_KEY: [u8; 16] = [0xff; 16];
@@ -171,13 +170,10 @@ impl Change {
         if self.space == Space::Data && tables::is_block_row(&self.key) {
             return Err(StoreError::KeyReserved);
         }
-        // Only a long list can hold a long name. A packed one lacks the hash.
-        if self.is_edit_list && self.size_bytes() + HASH_BYTES > MAX_ROW_KEY_BYTES {
-            let longest = |list: EditList| list.unpacked().iter().map(|it| it.name.len()).max();
-            let len = self.key.len() - 1 + self.edit_list().and_then(longest).unwrap_or(0);
-            if len > MAX_ROW_KEY_BYTES {
-                return Err(StoreError::KeyLength(len));
-            }
+        let key_len = self.key.len().saturating_sub(1);
+        let too_long = |list: EditList| list.name_len_above(MAX_ROW_KEY_BYTES - key_len);
+        if let Some(name_len) = self.edit_list().and_then(too_long) {
+            return Err(StoreError::KeyLength(key_len + name_len));
         }
         match &self.value {
             Some(value) if u32::try_from(value.len()).is_err() => {

@@ -38,7 +38,7 @@ pub(super) use elements::Elements;
 use guide::SortedEntries;
 use leaf::Leaf;
 pub(super) use row::{Content, Row};
-pub(super) use rows::{Rows, SpanRows};
+pub(super) use rows::{Rows, SpanRows, merge_rows};
 
 /// The maximum number of leaves under one inner node of the B+ tree.
 const GROUP_LEAVES: usize = 128;

@@ -174,9 +174,9 @@ impl CachedKey {
         starts_empty: bool,
         edits: Option<&EditList>,
     ) -> Option<CachedKey> {
-        let written = |it: &EditList| {
-            it.packed()
-                .map_or(it.bytes().len(), |run| run.bytes().len())
+        let written = |it: &EditList| match it.is_whole() {
+            true => it.runs().map(|run| run.bytes().len()).sum(),
+            false => it.bytes().len(),
         };
         if edits.map_or(0, written) > MAX_PACKED_KEY_BYTES {
             return None;

@@ -1,17 +1,18 @@
 //! The edits of one key's elements in a memtable.
 //!
-//! They stay the lists that the log holds, and are sorted only if someone reads them or they are flushed. A key that is rewritten
-//! or deleted before that has cost nothing for each element. The edits of a busy key move into a tree of their own.
+//! They stay the lists that the log holds. A whole list is read in its packed blocks. Later ones are sorted only if someone reads
+//! them or they are flushed, so a key that is rewritten or deleted before that has cost nothing for each element. The edits of a
+//! busy key move into a tree of their own.
 
-use std::slice;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Index, Row, SpanRows};
+use super::{Index, Row, SpanRows, merge_rows};
 use crate::EditList;
 use crate::edits::{Edit, UnpackedEdits, compare_names};
+use crate::pack::{MAX_HEAD_BYTES, unpack};
 
 /// The most lists, and their bytes, that a reader has to search or sort.
 const MAX_LISTS: usize = if cfg!(test) { 3 } else { 32 };
@@ -19,9 +20,11 @@ const MAX_LIST_BYTES: usize = if cfg!(test) { 600 } else { 32 << 10 };
 
 #[derive(Debug, Clone)]
 pub(crate) struct Elements {
-    is_whole: bool,
+    /// The last whole list.
+    whole: Option<EditList>,
     /// Whether a whole list has replaced edits that were not whole. Those may have removed elements that have no head row.
     has_dropped_edits: bool,
+    /// Those after `whole`.
     edits: Edits,
 }
 
@@ -29,8 +32,6 @@ pub(crate) struct Elements {
 enum Edits {
     /// Oldest first.
     Lists(SmallVec<EditList, 1>),
-    /// A whole list that is too long to search. The first reader sorts it.
-    Long(EditList, OnceLock<Box<Index>>),
     /// The last edit of each name.
     Sorted(Box<Index>),
 }
@@ -38,18 +39,23 @@ enum Edits {
 impl Elements {
     pub(super) fn new(list: EditList) -> Elements {
         let mut elements = Elements {
-            is_whole: list.is_whole(),
+            whole: None,
             has_dropped_edits: false,
             edits: Edits::Lists(SmallVec::new()),
         };
-        elements.push(list);
+        if list.is_whole() {
+            elements.whole = Some(list);
+        } else {
+            elements.push(list);
+        }
         elements
     }
 
     /// Applies `later`, which holds one list.
     pub(super) fn update(this: &mut Arc<Elements>, mut later: Arc<Elements>) {
-        if later.is_whole {
-            Arc::make_mut(&mut later).has_dropped_edits = this.has_dropped_edits || !this.is_whole;
+        if later.is_whole() {
+            Arc::make_mut(&mut later).has_dropped_edits =
+                this.has_dropped_edits || !this.is_whole();
             *this = later;
             return;
         }
@@ -57,7 +63,6 @@ impl Elements {
             Edits::Lists(lists) => lists
                 .into_iter()
                 .for_each(|list| Arc::make_mut(this).push(list)),
-            Edits::Long(list, _) => Arc::make_mut(this).push(list),
             Edits::Sorted(rows) => {
                 let index = Arc::make_mut(this).sort();
                 rows.range(b"", b"").for_each(|row| index.put(row));
@@ -75,7 +80,6 @@ impl Elements {
             {
                 lists.push(list)
             }
-            _ if list.is_whole() => self.edits = Edits::Long(list, OnceLock::new()),
             _ => put_list(self.sort(), &list),
         }
     }
@@ -83,34 +87,35 @@ impl Elements {
     fn sort(&mut self) -> &mut Index {
         self.edits = Edits::Sorted(match self.edits {
             Edits::Sorted(ref mut index) => return index,
-            Edits::Lists(ref lists) => index_of(lists),
-            Edits::Long(ref list, ref mut sorted) => sorted
-                .take()
-                .unwrap_or_else(|| index_of(slice::from_ref(list))),
+            Edits::Lists(ref lists) => {
+                let mut index = Box::default();
+                lists.iter().for_each(|list| put_list(&mut index, list));
+                index
+            }
         });
         self.sort()
     }
 
-    /// Returns the edits as a tree, or else as lists that are short enough to search.
-    fn searchable(&self) -> Result<&Index, &[EditList]> {
-        match &self.edits {
-            Edits::Lists(lists) => Err(lists),
-            Edits::Long(list, sorted) => Ok(sorted.get_or_init(|| index_of(slice::from_ref(list)))),
-            Edits::Sorted(index) => Ok(index),
-        }
-    }
-
     /// Returns the edits as they were logged, oldest first, unless they are many.
-    pub(crate) fn short_lists(&self) -> Option<&[EditList]> {
+    pub(crate) fn short_lists(&self) -> Option<impl Iterator<Item = &EditList>> {
+        let is_short = |list: &EditList| list.bytes().len() <= MAX_HEAD_BYTES;
         match &self.edits {
-            Edits::Lists(lists) => Some(lists),
+            Edits::Lists(lists) if self.whole.iter().all(is_short) => {
+                Some(self.whole.iter().chain(lists))
+            }
             _ => None,
         }
     }
 
+    /// Returns the whole list, if no edit follows it.
+    pub(crate) fn unedited_whole_list(&self) -> Option<&EditList> {
+        let is_unedited = matches!(&self.edits, Edits::Lists(lists) if lists.is_empty());
+        self.whole.as_ref().filter(|_| is_unedited)
+    }
+
     /// Whether the key has no elements but those that are written here.
     pub(crate) fn is_whole(&self) -> bool {
-        self.is_whole
+        self.whole.is_some()
     }
 
     pub(crate) fn has_dropped_edits(&self) -> bool {
@@ -120,35 +125,62 @@ impl Elements {
     /// Returns the number of edits if they are in a tree of their own, and otherwise 0.
     pub(crate) fn sorted_count(&self) -> usize {
         match &self.edits {
-            Edits::Lists(_) | Edits::Long(..) => 0,
+            Edits::Lists(_) => 0,
             Edits::Sorted(index) => index.rows,
         }
     }
 
     /// Looks up an element, with the result of [`Memtable::get`](super::Memtable::get).
     pub(super) fn get(&self, name: &[u8]) -> Option<Option<Bytes>> {
-        let edited = match self.searchable() {
-            Ok(index) => index.get(name).map(Row::value),
-            Err(lists) => lists.iter().rev().find_map(|list| list.find(name)),
+        let edited = match &self.edits {
+            Edits::Sorted(index) => index.get(name).map(Row::value),
+            Edits::Lists(lists) => lists.iter().rev().find_map(|list| list.find(name)),
         };
-        edited.or(self.is_whole.then_some(None))
+        edited.or_else(|| Some(self.whole.as_ref()?.find(name).flatten()))
     }
 
     /// Returns the last edit of each name in `[from, to)`, in order. An empty `to` means no upper bound.
-    pub(crate) fn range(&self, (from, to): (&[u8], &[u8]), descends: bool) -> SpanRows {
-        match self.searchable() {
-            Ok(index) => index.range(from, to).in_direction(descends),
-            Err(lists) => sort_lists(lists, (from, to), descends),
+    pub(crate) fn range(&self, names: (&[u8], &[u8]), descends: bool) -> SpanRows {
+        let edits = match &self.edits {
+            Edits::Sorted(index) => index.range(names.0, names.1).in_direction(descends),
+            Edits::Lists(lists) => sort_lists(lists, names, descends),
+        };
+        match self.whole.as_ref().filter(|list| !list.is_empty()) {
+            Some(list) => Box::new(merge_rows(
+                edits,
+                unpack_within(list, names, descends),
+                descends,
+            )),
+            None => edits,
         }
     }
 
-    /// Like [`Elements::range`] of all names, for a caller that reads them once.
     pub(crate) fn all(&self) -> SpanRows {
-        match &self.edits {
-            Edits::Long(list, _) => sort_lists(slice::from_ref(list), (b"", b""), false),
-            _ => self.range((b"", b""), false),
-        }
+        self.range((b"", b""), false)
     }
+}
+
+/// Unpacks each block of a whole list when the scan reaches it.
+fn unpack_within(
+    list: &EditList,
+    (from, to): (&[u8], &[u8]),
+    descends: bool,
+) -> impl Iterator<Item = Row> + use<> {
+    let runs = list.runs_within((from, to)).into_iter();
+    let mut runs = Vec::from_iter(runs.map(|run| list.bytes().slice_ref(run.bytes())));
+    if descends {
+        runs.reverse();
+    }
+    let (from, to) = (from.to_vec(), to.to_vec());
+    runs.into_iter().flat_map(move |run| {
+        let mut rows = unpack(b"", &run).unwrap_or_default();
+        rows.truncate(rows.partition_point(|row| to.is_empty() || row.key() < &to[..]));
+        rows.drain(..rows.partition_point(|row| row.key() < &from[..]));
+        if descends {
+            rows.reverse();
+        }
+        rows
+    })
 }
 
 fn sort_lists(lists: &[EditList], (from, to): (&[u8], &[u8]), descends: bool) -> SpanRows {
@@ -171,12 +203,6 @@ fn sort_lists(lists: &[EditList], (from, to): (&[u8], &[u8]), descends: bool) ->
         .into_iter()
         .map(|(list, edit)| row_of_edit(list, edit));
     Box::new(Vec::from_iter(rows).into_iter())
-}
-
-fn index_of(lists: &[EditList]) -> Box<Index> {
-    let mut index = Box::default();
-    lists.iter().for_each(|list| put_list(&mut index, list));
-    index
 }
 
 fn put_list(index: &mut Index, list: &EditList) {

@@ -88,6 +88,12 @@ impl Leaf {
             .map_or(0, |(first, last)| u64::from(first ^ last))
     }
 
+    /// Prefetches the keys of all rows, which lie scattered in the log.
+    pub(crate) fn prefetch_keys(&self) -> u8 {
+        let firsts = self.rows.iter().flatten().flat_map(|row| row.key().first());
+        firsts.fold(0, |seen, first| seen ^ first)
+    }
+
     /// Applies a later change to the row at position `at`.
     pub(crate) fn update(&mut self, at: usize, row: Row) {
         let place = self.places.get(at).copied().map(usize::from);

@@ -1,5 +1,7 @@
 //! Forward and reverse iterators over a snapshot of a memtable range.
 
+use std::cmp::Ordering;
+use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +12,25 @@ use crate::span::Span;
 
 /// Rows in the order of a scan.
 pub(crate) type SpanRows = Box<dyn Iterator<Item = Row> + Send>;
+
+/// Merges two sorted lists of rows. Of two with the same key, the newer one stays.
+pub(crate) fn merge_rows(
+    newer: impl Iterator<Item = Row>,
+    older: impl Iterator<Item = Row>,
+    descends: bool,
+) -> impl Iterator<Item = Row> {
+    let (mut newer, mut older) = (newer.peekable(), older.peekable());
+    std::iter::from_fn(move || {
+        let order = match (newer.peek(), older.peek()) {
+            (Some(new), Some(old)) if descends => old.key().cmp(new.key()),
+            (Some(new), Some(old)) => new.key().cmp(old.key()),
+            (Some(_), None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let old = order.is_ge().then(|| older.next()).flatten();
+        if order.is_le() { newer.next() } else { old }
+    })
+}
 
 /// An ascending iterator over a snapshot of a key range, including tombstones.
 #[derive(Debug, Default)]
@@ -182,6 +203,9 @@ impl Iterator for Rows {
 
     fn next(&mut self) -> Option<Row> {
         let leaf = self.groups.get(self.group)?.child(self.leaf)?;
+        if self.row == 0 {
+            black_box(leaf.prefetch_keys());
+        }
         let is_within = |row: &&Row| self.to.is_empty() || row.key() < &self.to[..];
         let row = leaf.row(self.row).filter(is_within)?.clone();
         self.row += 1;

@@ -1,5 +1,5 @@
 //! Packed keys: a key's elements as one [run](PackedRun) of bytes. The log, the row cache and the tables all hold a small key in
-//! this form. The tables cut a larger one into blocks (`tables/blocks.rs`).
+//! this form. The log and the tables cut a larger one into blocks (`edits.rs`, `tables/blocks.rs`).
 //!
 //! ```text
 //! head row  0x80 0x00 · state 1 · head length · head · the run, or the directory of the blocks
@@ -25,6 +25,8 @@ const BLOCKS: u8 = 3;
 
 /// The limit of a head row's elements, or of its directory. Every read of the head reads them too.
 pub(crate) const MAX_HEAD_BYTES: usize = if cfg!(test) { 600 } else { 16 << 10 };
+/// A block ends once it has this size.
+pub(crate) const BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4 << 10 };
 
 /// Begins the row of a packed key, whose run the caller appends.
 #[inline]

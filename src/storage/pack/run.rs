@@ -42,6 +42,12 @@ impl<'a> PackedRun<'a> {
         read((element.find(name) == Ok(true)).then(|| element.name_and_value().1))
     }
 
+    /// Returns whether the first element sorts after `name`.
+    pub(crate) fn begins_after(self, name: &[u8]) -> bool {
+        let mut first = Unpacker::new(self.0);
+        first.advance() == Ok(true) && first.name() > name
+    }
+
     /// Calls `each` with the elements of `[from, to)` until it returns false. Returns whether it never has.
     pub fn scan(
         self,

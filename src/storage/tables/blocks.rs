@@ -16,15 +16,16 @@ use bytes::Bytes;
 
 use crate::edits::{EditList, split_element_row};
 use crate::memtable::Row;
-use crate::pack::{MAX_HEAD_BYTES, Packer, StoredElements, common_prefix_len, take, take_number};
+use crate::pack::{
+    BLOCK_BYTES, MAX_HEAD_BYTES, PackedRun, Packer, StoredElements, common_prefix_len, take,
+    take_number,
+};
 use redynamo_base::codec::{DecodeError, Decoded, put_bytes, put_varint};
 
 const TAG: u8 = u8::MAX;
 /// A name above those of all elements and blocks.
 pub(super) const END_OF_KEY: &[u8] = &[TAG, u8::MAX];
 
-/// A block ends once it has this size.
-const BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4 << 10 };
 /// The limit of a key's blocks together. A flush holds them in memory, and may have to unpack them all.
 const MAX_KEY_BYTES: usize = if cfg!(test) { 4_000 } else { 4 << 20 };
 /// The limit of the average row key of elements, beyond a few long ones. Packing drops what row keys share, so longer ones could
@@ -115,37 +116,63 @@ pub(super) struct PackedKey {
 }
 
 impl PackedKey {
-    /// Takes the elements of a packed list as they are. Its names are short enough, since it fits a head row even unpacked.
+    /// Takes the runs of a whole list as they are. Returns `None` if the key is too large.
     pub(super) fn of_list(key: &[u8], list: &EditList) -> Option<PackedKey> {
-        let run = list.packed()?.bytes();
-        let fits = (1..=MAX_HEAD_BYTES).contains(&run.len()) && key.len() <= MAX_MEAN_ROW_KEY_BYTES;
-        fits.then(|| PackedKey {
-            elements: StoredElements::Packed(list.bytes().slice_ref(run)),
-            ..PackedKey::default()
-        })
+        // The names of a single run are short enough, since it fits a head row even unpacked.
+        if let Some(run) = list.packed().map(PackedRun::bytes)
+            && (1..=MAX_HEAD_BYTES).contains(&run.len())
+            && key.len() <= MAX_MEAN_ROW_KEY_BYTES
+        {
+            return Some(PackedKey {
+                elements: StoredElements::Packed(list.bytes().slice_ref(run)),
+                ..PackedKey::default()
+            });
+        }
+        let mut packer = KeyPacker::default();
+        (list.runs()).try_for_each(|run| packer.push_block(key, run))?;
+        packer.finish()
     }
 }
 
 impl KeyPacker {
     /// Returns `None` if the key has become too large.
     pub(super) fn push(&mut self, key: &[u8], name: &[u8], value: &[u8]) -> Option<()> {
-        self.pushed += 1;
-        self.row_key_bytes += key.len() + name.len();
-        if self.row_key_bytes > MAX_LONG_ROW_KEY_BYTES + self.pushed * MAX_MEAN_ROW_KEY_BYTES
-            || self.size + self.open.size_bytes() + value.len() > MAX_KEY_BYTES
-        {
-            return None;
-        }
-        if let Some(last) = self.last_name.take() {
-            let len = common_prefix_len(&last, name) + 1;
-            self.bound = name[..len.min(name.len())].to_vec();
-        }
+        self.note_name(key, name);
+        self.has_room_for(self.open.size_bytes() + value.len())?;
         self.open.push(name, value);
         if self.open.size_bytes() >= BLOCK_BYTES {
             self.end_block();
             self.last_name = Some(name.to_vec());
         }
         Some(())
+    }
+
+    /// Like [`Self::push`], for all elements of a block.
+    fn push_block(&mut self, key: &[u8], run: PackedRun) -> Option<()> {
+        let mut last_name = Vec::new();
+        run.for_each(|name, _| {
+            self.note_name(key, name);
+            name.clone_into(&mut last_name);
+        });
+        self.has_room_for(run.bytes().len())?;
+        self.add_block(run.bytes().to_vec());
+        self.last_name = Some(last_name);
+        Some(())
+    }
+
+    fn note_name(&mut self, key: &[u8], name: &[u8]) {
+        self.pushed += 1;
+        self.row_key_bytes += key.len() + name.len();
+        if let Some(last) = self.last_name.take() {
+            let len = common_prefix_len(&last, name) + 1;
+            self.bound = name[..len.min(name.len())].to_vec();
+        }
+    }
+
+    fn has_room_for(&self, bytes: usize) -> Option<()> {
+        let max_row_key_bytes = MAX_LONG_ROW_KEY_BYTES + self.pushed * MAX_MEAN_ROW_KEY_BYTES;
+        (self.row_key_bytes <= max_row_key_bytes && self.size + bytes <= MAX_KEY_BYTES)
+            .then_some(())
     }
 
     /// Keeps a stored block, which holds the names up to `next_bound`.
@@ -163,6 +190,10 @@ impl KeyPacker {
 
     fn end_block(&mut self) {
         let elements = self.open.take();
+        self.add_block(elements);
+    }
+
+    fn add_block(&mut self, elements: Vec<u8>) {
         let size = elements.len();
         self.size += size;
         match self.blocks.last_mut() {

@@ -12,7 +12,6 @@
 //! All rows of a key go into one table, so a flush that is repeated after a crash finds the key either unchanged or done. The
 //! exception is a key that a [copying compaction](super::moving) has split between two trees, which therefore becomes loose.
 
-use std::cmp::Ordering;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -24,7 +23,7 @@ use super::blocks::{BlockEntry, END_OF_KEY, KeyPacker, PackedKey, block_row};
 use super::reading::TablesSnapshot;
 use super::write_back::RowSink;
 use crate::edits::{HEAD_NAME, key_of_row, row_of};
-use crate::memtable::{Elements, Row};
+use crate::memtable::{Elements, Row, merge_rows};
 use crate::pack::{StoredElements, StoredHead};
 use crate::{Space, StoreError};
 use redynamo_base::rng::Rng;
@@ -112,7 +111,7 @@ impl<'a> KeyWriter<'a> {
 
         let runs = self.readable_runs(directory, &mut is_lost)?;
         let unpack = |run: &Bytes| self.snapshot.unpack(b"", run).unwrap_or_default();
-        let elements = merge_rows(self.edits.all(), runs.iter().flat_map(unpack));
+        let elements = merge_rows(self.edits.all(), runs.iter().flat_map(unpack), false);
         // If all elements are known, so are the rows that need a tombstone.
         let rows = elements.filter(|row| !self.is_all_known() || row.value_slice().is_some());
         let state = if is_lost {
@@ -134,7 +133,7 @@ impl<'a> KeyWriter<'a> {
             let stored = |head| StoredHead { head, elements }.encode();
             write(self.entry.key_bytes(), self.head.clone().map(stored))?;
         }
-        merge_rows(rows, removals.into_iter())
+        merge_rows(rows, removals.into_iter(), false)
             .try_for_each(|row| write(row_of(self.key, row.key()), row.value()))
     }
 
@@ -163,10 +162,8 @@ impl<'a> KeyWriter<'a> {
         directory: &[BlockEntry],
         chance: Option<&mut Rng>,
     ) -> Result<Option<PackedKey>, StoreError> {
-        if let Some([list]) = self.edits.short_lists()
-            && let Some(logged) = PackedKey::of_list(self.key, list)
-        {
-            return Ok(Some(logged));
+        if let Some(list) = self.edits.unedited_whole_list() {
+            return Ok(PackedKey::of_list(self.key, list));
         }
         let (mut packer, mut edited) = (KeyPacker::default(), 0);
         let size = |row: &Row| row.key().len() + row.value_slice().map_or(0, <[u8]>::len);
@@ -185,7 +182,7 @@ impl<'a> KeyWriter<'a> {
                 None => self.packed_in_head().cloned().unwrap_or_default(),
             };
             let own = std::iter::from_fn(|| edits.next_if(is_within));
-            for row in merge_rows(own, self.snapshot.unpack(b"", &stored)?.into_iter()) {
+            for row in merge_rows(own, self.snapshot.unpack(b"", &stored)?.into_iter(), false) {
                 if let Some(value) = row.value_slice()
                     && packer.push(self.key, row.key(), value).is_none()
                 {
@@ -255,21 +252,4 @@ fn unless_lost<T: Default>(read: Result<T, StoreError>, is_lost: &mut bool) -> R
     let read = unless_damaged(read)?;
     *is_lost |= read.is_none();
     Ok(read.unwrap_or_default())
-}
-
-/// Merges two sorted lists of rows. Of two with the same key, the newer one stays.
-fn merge_rows(
-    newer: impl Iterator<Item = Row>,
-    older: impl Iterator<Item = Row>,
-) -> impl Iterator<Item = Row> {
-    let (mut newer, mut older) = (newer.peekable(), older.peekable());
-    std::iter::from_fn(move || {
-        let order = match (newer.peek(), older.peek()) {
-            (Some(new), Some(old)) => new.key().cmp(old.key()),
-            (Some(_), None) => Ordering::Less,
-            (None, _) => Ordering::Greater,
-        };
-        let old = order.is_ge().then(|| older.next()).flatten();
-        if order.is_le() { newer.next() } else { old }
-    })
 }

@@ -20,7 +20,6 @@ use smallvec::SmallVec;
 
 use self::piece::RowBlock;
 use redynamo_storage::EditList;
-use redynamo_storage::edits::compare_names;
 
 /// Longer rows are not cached. They occur only in storage format 2, until their values are moved into pages.
 const MAX_ROW_BYTES: usize = 16 << 20;
@@ -146,28 +145,24 @@ impl CachedRows {
                 .iter()
                 .for_each(|edit| self.put(edit.name, edit.value.unwrap_or_default()));
         }
-        let list = list.without_implied_removals();
-        let edits = list.unpacked();
-        let written = edits
-            .iter()
-            .filter_map(|edit| Some((edit.name, edit.value?)));
-        let mut rows: SmallVec<_, 32> = written.collect();
-        rows.sort_unstable_by(|a, b| compare_names(a.0, b.0));
-        if rows.iter().any(|it| it.1.len() > MAX_ROW_BYTES) {
+        let (mut blocks, mut open, mut fits) = (Vec::new(), RowBlock::new(b"", true), true);
+        let mut add = |name: &[u8], value: &[u8]| {
+            fits &= value.len() <= MAX_ROW_BYTES;
+            if fits && name.len() < MAX_NAME_BYTES {
+                blocks.extend(open.append_or_begin_next(name, value));
+            }
+        };
+        list.runs().for_each(|run| run.for_each(&mut add));
+        if !fits {
             return *self = CachedRows::new(false);
         }
-        rows.retain(|it| it.0.len() < MAX_NAME_BYTES);
-        let (first, mut rest) = RowBlock::from_sorted(&rows, true);
-        *self = CachedRows::with_block(first);
-        while let Some((name, _)) = rest.first() {
-            let (bound, block) = (
-                LowerBound::from_name(name),
-                RowBlock::from_sorted(rest, false),
-            );
-            self.weight += block.0.memory_bytes();
-            self.others.insert(bound, block.0);
-            rest = block.1;
-        }
+        let mut blocks = blocks.into_iter().chain([open.take_appended()]);
+        *self = CachedRows::with_block(blocks.next().unwrap_or_default());
+        let with_bound = |block: RowBlock| {
+            self.weight += block.memory_bytes();
+            (LowerBound::from_name(block.entry(0).name), block)
+        };
+        self.others = blocks.map(with_bound).collect();
     }
 
     /// Caches `rows`, which must be all visible rows in `[from, to)`, and marks that range as completely cached.

@@ -6,9 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const MAX_BLOCK_ENTRIES: usize = if cfg!(test) { 6 } else { 64 };
 const MAX_BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4096 };
 
-/// A row's name and value.
-type NamedRow<'a> = (&'a [u8], &'a [u8]);
-
 /// The cached rows of one contiguous range of a collection, sorted by name. The range starts at the first entry's name.
 #[derive(Debug, Default)]
 pub(super) struct RowBlock {
@@ -55,33 +52,37 @@ impl RowBlock {
         piece
     }
 
-    /// Creates a block of a key that has no other rows than the sorted `rows`. Also returns those that do not fit. A block that is not
-    /// the key's first begins with its first row.
-    pub(crate) fn from_sorted<'r, 'a>(
-        rows: &'r [NamedRow<'a>],
-        is_first: bool,
-    ) -> (RowBlock, &'r [NamedRow<'a>]) {
-        let (mut count, mut bytes) = (0, 0);
-        for (name, value) in rows.iter().take(MAX_BLOCK_ENTRIES - 1) {
-            if bytes + name.len() + value.len() > MAX_BLOCK_BYTES && (is_first || count > 0) {
-                break;
-            }
-            (count, bytes) = (count + 1, bytes + name.len() + value.len());
-        }
+    /// Appends the next of all rows of a key, and returns the block before it if that was full. This one cannot be searched until it
+    /// is [taken](Self::take_appended).
+    #[inline]
+    pub(crate) fn append_or_begin_next(&mut self, name: &[u8], value: &[u8]) -> Option<RowBlock> {
+        let bytes = self.bytes.len() + name.len() + value.len();
+        let is_full = self.len() + 1 >= MAX_BLOCK_ENTRIES || bytes > MAX_BLOCK_BYTES;
+        let full = is_full.then(|| self.take_appended());
+        self.places.push(BlockSlot {
+            hint: 0,
+            start: self.bytes.len() as u32,
+            value_len: value.len() as u32,
+            name_len: name.len() as u16,
+            is_known: true,
+        });
+        self.bytes.extend_from_slice(name);
+        self.bytes.extend_from_slice(value);
+        full
+    }
+
+    /// Returns the appended rows as a block without spare capacity, and keeps its own buffers for more.
+    pub(crate) fn take_appended(&mut self) -> RowBlock {
         let mut block = RowBlock {
-            bytes: Vec::with_capacity(bytes),
-            places: Vec::with_capacity(count + 1),
+            bytes: self.bytes.clone(),
+            places: self.places.clone(),
+            live: self.bytes.len(),
             ..RowBlock::default()
         };
-        let (fitting, rest) = rows.split_at(count);
-        let bound = is_first.then_some((&[][..], &[][..]));
-        for (name, value) in bound.iter().chain(fitting) {
-            block.insert(block.len(), name, value, true);
-        }
-        if !is_first {
-            block.rebuild_search_prefixes();
-        }
-        (block, rest)
+        block.rebuild_search_prefixes();
+        self.bytes.clear();
+        self.places.clear();
+        block
     }
 
     pub(crate) fn len(&self) -> usize {
