@@ -7,11 +7,12 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::BufMut;
 use smallvec::SmallVec;
 
 use super::clock::Clock;
 use super::dot::Dot;
+use super::position::EncodedPosition;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::id::ActorId;
 use redynamo_base::kind::Kind;
@@ -60,8 +61,8 @@ pub struct KindSummary {
 /// deleted rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bounds {
-    pub first: Bytes,
-    pub last: Bytes,
+    pub first: EncodedPosition,
+    pub last: EncodedPosition,
 }
 
 /// Flag bits in the header of an encoded summary.
@@ -186,17 +187,14 @@ impl KindSummary {
     /// Widens a list's bounds to include an element.
     pub fn widen_list_bounds(&mut self, name: &[u8]) {
         let Some(bounds) = &mut self.bounds else {
-            let name = Bytes::copy_from_slice(name);
-            self.bounds = Some(Arc::new(Bounds {
-                first: name.clone(),
-                last: name,
-            }));
+            let (first, last) = (name.into(), name.into());
+            self.bounds = Some(Arc::new(Bounds { first, last }));
             return;
         };
-        if name < &bounds.first[..] {
-            Arc::make_mut(bounds).first = Bytes::copy_from_slice(name);
-        } else if name > &bounds.last[..] {
-            Arc::make_mut(bounds).last = Bytes::copy_from_slice(name);
+        if name > &bounds.last[..] {
+            Arc::make_mut(bounds).last = name.into();
+        } else if name < &bounds.first[..] {
+            Arc::make_mut(bounds).first = name.into();
         }
     }
 
@@ -229,9 +227,10 @@ impl KindSummary {
             put_varint(out, *highest);
         }
         if self.kind == Kind::List {
-            let Bounds { first, last } = self.bounds.as_deref().cloned().unwrap_or(Bounds::NONE);
-            put_bytes(out, &first);
-            put_bytes(out, &last);
+            // No element has an empty name, so those stand for no bounds.
+            let bounds = self.bounds.as_deref();
+            put_bytes(out, bounds.map_or(&[], |it| &it.first));
+            put_bytes(out, bounds.map_or(&[], |it| &it.last));
         }
     }
 
@@ -250,22 +249,12 @@ impl KindSummary {
         part.digest = reader.u128()?;
         part.highest = reader.list(|it| Ok((ActorId(it.u64()?), it.varint()?)))?;
         if kind == Kind::List {
-            let bounds = Bounds {
-                first: reader.bytes()?,
-                last: reader.bytes()?,
-            };
-            part.bounds = (bounds != Bounds::NONE).then(|| Arc::new(bounds));
+            let (first, last) = (reader.bytes()?[..].into(), reader.bytes()?[..].into());
+            let bounds = Some(Bounds { first, last }).filter(|it| !it.last.is_empty());
+            part.bounds = bounds.map(Arc::new);
         }
         Ok(part)
     }
-}
-
-impl Bounds {
-    /// Encodes "no bounds". This is unambiguous because no element has an empty name.
-    const NONE: Bounds = Bounds {
-        first: Bytes::new(),
-        last: Bytes::new(),
-    };
 }
 
 #[cfg(test)]

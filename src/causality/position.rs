@@ -9,7 +9,6 @@
 //! Repeated insertions in one direction lengthen the path only once; alternating insertions lengthen it once per sixty
 //! insertions.
 
-use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::Dot;
@@ -18,6 +17,9 @@ use redynamo_base::id::ActorId;
 /// The position of a list element: a path in a tree, which sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListPosition(SmallVec<PathComponent, 1>);
+
+/// The name of a list element. That of a pushed one needs no allocation.
+pub type EncodedPosition = SmallVec<u8, 24>;
 
 /// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,14 +117,14 @@ impl ListPosition {
     }
 
     /// Encodes the position so that byte order equals list order.
-    pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.0.len() * 16);
+    pub fn encode(&self) -> EncodedPosition {
+        let mut out = EncodedPosition::new();
         for step in &self.0 {
             put_sortable_int(&mut out, step.place);
-            out.put_u64(step.actor.0);
+            out.extend_from_slice_copy(&step.actor.0.to_be_bytes());
             put_sortable_int(&mut out, step.counter);
         }
-        out.freeze()
+        out
     }
 
     /// Decodes the output of [`ListPosition::encode`]. Returns `None` for invalid bytes.
@@ -188,15 +190,15 @@ fn signed_counter(dot: Dot) -> i64 {
 
 /// Encodes a number in 1 to 9 bytes, preserving order. The first byte is `0x80 + length`, or `0x7f - length` for a negative
 /// number. The big-endian bytes follow.
-fn put_sortable_int(out: &mut impl BufMut, number: i64) {
+fn put_sortable_int(out: &mut EncodedPosition, number: i64) {
     let magnitude = if number < 0 { !number } else { number };
     let len = 8 - magnitude.leading_zeros() as usize / 8;
-    out.put_u8(if number < 0 {
+    out.push(if number < 0 {
         0x7f - len as u8
     } else {
         0x80 + len as u8
     });
-    out.put_slice(&number.to_be_bytes()[8 - len..]);
+    out.extend(number.to_be_bytes().into_iter().skip(8 - len));
 }
 
 fn read_sortable_int(raw: &mut &[u8]) -> Option<i64> {

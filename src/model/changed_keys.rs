@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::KeySet;
 use super::delta::{Delta, ROW_OVERHEAD_BYTES};
 use super::element_edits::{ElementEdit, ElementEdits};
-use super::{KeySet, RowKey};
 use redynamo_base::codec::{put_bytes, put_varint};
 use redynamo_base::id::{ActorId, Region};
 use redynamo_causality::counter::counter_share_of;
@@ -192,8 +192,7 @@ impl PartChanges {
     }
 
     pub fn key_set(&self) -> KeySet {
-        let tokens = self.keys.iter().map(|it| RowKey::token_of(&it.head));
-        tokens.collect::<Option<_>>().unwrap_or_else(KeySet::all)
+        KeySet::of_rows(self.keys.iter().map(|it| &it.head))
     }
 
     /// Returns about what [`Delta::approx_bytes`] would, or `None` if a value is not inline or is longer than `max_value_bytes`.

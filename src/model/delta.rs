@@ -3,7 +3,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::{KeySet, RowKey};
+use super::KeySet;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::id::{Db, Partition, Region};
 use redynamo_causality::dot::{put_dots, read_dots};
@@ -49,9 +49,10 @@ impl Delta {
 
     /// Returns the keys that the delta changes.
     pub fn keys(&self) -> KeySet {
-        let tokens = self.rows.iter().map(|(row, _)| RowKey::token_of(row));
-        let keys = self.clear.is_none().then(|| tokens.collect()).flatten();
-        keys.unwrap_or_else(KeySet::all)
+        match self.clear {
+            Some(_) => KeySet::all(),
+            None => KeySet::of_rows(self.rows.iter().map(|(row, _)| row)),
+        }
     }
 
     /// Returns whether the delta contains only counter increments. Increments commute, so after a conflict such a write is kept,

@@ -26,7 +26,13 @@ impl KeySet {
 
     /// Returns a set with the key of `row`, or the set of all keys if `row` is invalid.
     pub fn of_row(row: &[u8]) -> KeySet {
-        RowKey::token_of(row).map_or_else(KeySet::all, |token| [token].into_iter().collect())
+        KeySet::of_rows([row])
+    }
+
+    /// Like [`KeySet::of_row`], for several rows.
+    pub fn of_rows(rows: impl IntoIterator<Item = impl AsRef<[u8]>>) -> KeySet {
+        let tokens = rows.into_iter().map(|row| RowKey::token_of(row.as_ref()));
+        tokens.collect::<Option<_>>().unwrap_or_else(KeySet::all)
     }
 
     /// Returns whether the set contains the key that `row` belongs to.

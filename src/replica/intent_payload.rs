@@ -15,7 +15,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
@@ -27,7 +26,6 @@ use redynamo_base::id::{ActorId, Region};
 use redynamo_base::invariant::check;
 use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_causality::dot::read_dots;
-use redynamo_causality::key_summary::Bounds;
 use redynamo_causality::{Cell, Dot, KeySummary, RowChange, StringData, Version};
 use redynamo_model::delta::{put_region, read_region};
 use redynamo_model::intent::Intent;
@@ -231,12 +229,7 @@ impl ListedKey {
 }
 
 fn read_edits(lists: SmallVec<EditList, 1>, reader: &mut Reader) -> Decoded<KeyEdits> {
-    let (mut summary, starts_empty) = (KeySummary::read(reader)?, reader.u8()? != 0);
-    // The cache keeps the summary, and slices would keep the whole intent with it.
-    for bounds in summary.parts.iter_mut().flat_map(|part| &mut part.bounds) {
-        let [first, last] = [&bounds.first, &bounds.last].map(|it| Bytes::copy_from_slice(it));
-        *bounds = Arc::new(Bounds { first, last });
-    }
+    let (summary, starts_empty) = (KeySummary::read(reader)?, reader.u8()? != 0);
     let (edited_rows, latest_stamp) = (reader.varint()?, reader.u64()?);
     let mut growth = [0; 4];
     for number in &mut growth {
@@ -280,8 +273,12 @@ impl ListedPart {
     }
 
     pub fn key_set(&self) -> KeySet {
-        let tokens = self.keys.iter().map(|it| RowKey::token_of(&it.head));
-        tokens.collect::<Option<_>>().unwrap_or_else(KeySet::all)
+        KeySet::of_rows(self.keys.iter().map(|it| &it.head))
+    }
+
+    pub(crate) fn row_count(&self) -> usize {
+        let of_key = |key: &ListedKey| 1 + key.edits.as_ref().map_or(0, |it| it.edited_rows);
+        self.keys.iter().map(of_key).sum()
     }
 
     fn to_delta(&self) -> Decoded<Delta> {
@@ -303,10 +300,9 @@ impl DecodedPart {
     }
 
     pub fn row_count(&self) -> usize {
-        let of_key = |key: &ListedKey| 1 + key.edits.as_ref().map_or(0, |it| it.edited_rows);
         match self {
             DecodedPart::Delta(delta) => delta.rows.len(),
-            DecodedPart::Lists(part) => part.keys.iter().map(of_key).sum(),
+            DecodedPart::Lists(part) => part.row_count(),
         }
     }
 

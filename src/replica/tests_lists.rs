@@ -338,15 +338,17 @@ fn an_owners_watches_and_feeds_see_each_element_that_a_step_edits() {
 }
 
 #[test]
-fn a_cached_list_does_not_keep_its_intent_in_memory() {
-    let ((_, coordinator), (_, follower)) = (new(1), new(2));
-    let pushes = Vec::from_iter((0..20).map(|place| (Verb::Push(place), "a", false)));
-    let intent = intent_of(&coordinator, &mut evaluate(&coordinator, &pushes).unwrap());
-    assert!(follow(&follower, &intent));
-    let head = RowKey::head(REGION.db, b"a");
-    let cell = follower.reader().read_cell(REGION, &head).unwrap();
-    let bounds = cell.summary().unwrap().parts[0].bounds.clone().unwrap();
-    let payload = intent.pieces[0].inline_bytes().as_ptr_range();
-    assert_eq!(bounds.last, 19_u64.to_be_bytes()[..]);
-    assert!(!payload.contains(&bounds.first.as_ptr()) && !payload.contains(&bounds.last.as_ptr()));
+fn an_owner_stores_the_lists_of_a_long_step() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let owners = [0, 1].map(|at| on_disk(&dirs[at], 1 + at as u64));
+    let pushes = |places: std::ops::Range<u64>| {
+        Vec::from_iter(places.map(|place| (Verb::Push(place), "a", false)))
+    };
+    replicate(&owners, &pushes(0..3_000));
+    assert_same_rows(owners.each_ref(), 0);
+
+    let mut part = evaluate(&owners[0], &pushes(3_000..6_000)).unwrap();
+    assert!(follow(&owners[1], &intent_of(&owners[0], &mut part)));
+    owners[0].apply_own_part(part, 0).unwrap();
+    assert_same_rows(owners.each_ref(), 0);
 }

@@ -14,7 +14,6 @@ use crate::region::{RegionState, makes_siblings};
 use crate::row_hashes::merkle_hash_change;
 use redynamo_base::invariant::check;
 use redynamo_causality::{Cell, CellRef, Dot, KeySummary, Stamp};
-use redynamo_model::changed_keys::count_rows;
 use redynamo_model::summarize::added_tombstones;
 use redynamo_model::{ChangedKey, Fault, PartChanges, RowSource};
 
@@ -32,14 +31,13 @@ impl ListedPart {
 }
 
 impl RowWriter<'_> {
-    /// Makes the lists of a part. Returns `None` if they would hold only for this replica, or if the part is long work.
+    /// Makes the lists of a part. Returns `None` if they would hold only for this replica, or if the part has too many dots.
     pub(crate) fn make_lists(
         &self,
         state: &mut RegionState,
         part: &mut PartChanges,
     ) -> Option<SmallVec<MadeEdits, 1>> {
         if state.clear.is_some()
-            || (self.long_work).reaches_long_work_threshold(count_rows(&part.keys))
             || part.counters.end() - part.counters.start() >= MAX_LISTED_DOTS
             || !part.keys.iter().all(|key| self.can_list(state, part, key))
         {
@@ -143,6 +141,7 @@ impl RowWriter<'_> {
             }
             updates.push(update);
         }
+        (state.effort).add_processed_rows(part.row_count(), self.long_work)?;
         for (update, key) in updates.iter_mut().zip(&mut part.keys) {
             let stamps = key.change.new.iter().map(|version| version.stamp);
             let of_elements = key.edits.as_ref().map(|it| Stamp(it.latest_stamp));
