@@ -31,6 +31,8 @@ pub struct ElementEdits {
     bytes: Vec<u8>,
     slots: Vec<Slot>,
     positions: Positions,
+    /// How many of the first names ascend. While all do, a greater one is new, and `positions` is not needed.
+    ascending: usize,
     /// Includes every element that is not empty, so that a transaction which refills a key many times does not walk the others.
     live: Vec<usize>,
     /// The number of elements that were asked of the source.
@@ -225,6 +227,7 @@ impl ElementEdits {
             bytes: Vec::with_capacity(512),
             slots: Vec::with_capacity(8),
             positions: Positions::with_seed(seed),
+            ascending: 0,
             live: Vec::new(),
             loads: 0,
             stored: None,
@@ -298,6 +301,11 @@ impl ElementEdits {
     pub(crate) fn find(&mut self, tag: RowTag, element: &[u8]) -> Option<usize> {
         let (slots, bytes) = (&self.slots, &self.bytes);
         let name_at = |at: usize| (slots[at].tag.byte(), &slice(bytes, slots[at].name)[1..]);
+        if self.ascending == slots.len()
+            && (slots.len().checked_sub(1)).is_none_or(|last| name_at(last) < (tag.byte(), element))
+        {
+            return None;
+        }
         self.positions.catch_up(slots.len(), name_at);
         self.positions
             .find((tag.byte(), element), slots.len(), name_at)
@@ -409,6 +417,10 @@ impl ElementEdits {
     #[inline]
     fn push_slot(&mut self, tag: RowTag, name: ByteSpan, cell: Held) -> usize {
         let (at, is_live) = (self.slots.len(), !cell.is_empty());
+        let is_below = |last: &Slot| slice(&self.bytes, last.name) < slice(&self.bytes, name);
+        if self.ascending == at && self.slots.last().is_none_or(is_below) {
+            self.ascending += 1;
+        }
         self.slots.push(Slot {
             tag,
             name,
@@ -429,6 +441,7 @@ impl ElementEdits {
         if let Some(slot) = self.slots.pop() {
             self.bytes.truncate(slot.name.start);
             self.live.pop_if(|at| *at == self.slots.len());
+            self.ascending = self.ascending.min(self.slots.len());
         }
     }
 
@@ -437,6 +450,7 @@ impl ElementEdits {
         self.slots.truncate(first);
         self.live.retain(|at| *at < first);
         self.positions.clear();
+        self.ascending = self.ascending.min(first);
         self.stored = None;
     }
 
@@ -617,7 +631,7 @@ impl ElementEdits {
     /// Drops the elements that were only read. Returns `None` if that leaves none.
     pub fn finish(mut self: Box<Self>) -> Option<Box<ElementEdits>> {
         self.slots.retain(|slot| slot.is_changed);
-        (self.positions, self.live, self.stored) = Default::default();
+        (self.positions, self.ascending, self.live, self.stored) = Default::default();
         (!self.slots.is_empty()).then_some(self)
     }
 

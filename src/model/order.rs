@@ -8,7 +8,7 @@
 use redynamo_base::id::ActorId;
 use redynamo_base::kind::Kind;
 use redynamo_base::rng::Rng;
-use redynamo_causality::{Cell, Dot, KindSummary, Payload, PlainCell, Stamp, Version};
+use redynamo_causality::{Cell, Dot, Payload, PlainCell, Stamp, Version};
 
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
 pub const MAX_ORDERED_ELEMENTS: u64 = 512;
@@ -16,8 +16,8 @@ pub const MAX_ORDERED_ELEMENTS: u64 = 512;
 /// Returns whether an overwritten element of a collection keeps its place. That takes extra bytes in each row, and only the replies
 /// for small hashes and sets list elements in insertion order.
 #[inline]
-pub(crate) fn is_kept(collection: &KindSummary) -> bool {
-    matches!(collection.kind, Kind::Hash | Kind::Set) && collection.count <= MAX_ORDERED_ELEMENTS
+pub(crate) fn is_kept(kind: Kind, count: u64) -> bool {
+    matches!(kind, Kind::Hash | Kind::Set) && count <= MAX_ORDERED_ELEMENTS
 }
 
 /// The dot of the write that inserted an element, and the stamp of its latest write.

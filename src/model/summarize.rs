@@ -16,7 +16,9 @@ use redynamo_base::invariant::check;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_causality::counter::{CancelledIncrements, cancelled_by_version, counter_share_of};
 use redynamo_causality::key_summary::{KeySummary, KindSummary};
-use redynamo_causality::{Cell, CellRef, Clock, Dot, Payload, StringData, Value, Version};
+use redynamo_causality::{
+    Cell, CellRef, Clock, Dot, Payload, PlainCell, StringData, Value, Version,
+};
 
 /// Computes a key's new summary when its head row changes from `before` to `after` and its other rows by `edits`. `clock` is the
 /// region's clock before the change, and `hash` digests a row, given its name. Returns `None` if versions may survive a new range tombstone; the
@@ -131,6 +133,13 @@ pub fn index_row_of(head: &[u8], tag: RowTag, row: &[u8], cell: &Cell) -> Option
     Some((row, index_cell_of(index, cell.into())))
 }
 
+/// Returns false if an element certainly has no index row.
+#[inline]
+pub fn may_have_index_row(tag: RowTag, cell: CellRef) -> bool {
+    let may_expire = tag == Kind::Hash.tag() && cell.decoded().is_some();
+    may_expire || tag == Kind::Zset.tag() || tag == RowTag::STREAM_SIDE
+}
+
 /// Appends what follows the tag in the name of an element's index row, and returns that tag. Returns `None` if it has no such row.
 #[inline]
 pub fn put_index_element(
@@ -163,26 +172,38 @@ pub fn put_index_element(
     }
 }
 
-/// Returns the cell of the index row of an element that has one.
+/// The index row of a long member repeats the value, which holds the member.
 #[inline]
+fn is_repeated_in(index: RowTag, value: &[u8]) -> bool {
+    index == RowTag::ZSET_INDEX && value.len() > SCORE_BYTES
+}
+
+/// Like [`index_cell_of`], for a plain element.
+#[inline]
+pub fn plain_index_cell_of(index: RowTag, plain: PlainCell<'_>) -> PlainCell<'_> {
+    let value = Some(plain.value).filter(|it| is_repeated_in(index, it));
+    PlainCell {
+        generation: None,
+        value: value.unwrap_or_default(),
+        ..plain
+    }
+}
+
+/// Returns the cell of the index row of an element that has one.
 pub fn index_cell_of(index: RowTag, cell: CellRef) -> Cell {
-    // The index row of a long member repeats the value, which holds the member.
-    let is_long = |value: &[u8]| index == RowTag::ZSET_INDEX && value.len() > SCORE_BYTES;
-    let stand_in = |dot, stamp, long: Option<Bytes>| Version {
-        dot,
-        stamp,
-        payload: Payload::Value(Value::without_expiry(long.unwrap_or_default())),
-    };
     if let CellRef::Plain(plain) = cell {
-        let long = is_long(plain.value).then(|| Bytes::copy_from_slice(plain.value));
-        return Cell::of_version(stand_in(plain.dot, plain.stamp, long));
+        return plain_index_cell_of(index, plain).to_cell(Bytes::copy_from_slice);
     }
     let says =
         |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
     let stands_for = cell.decoded_versions().iter().filter(says).map(|version| {
         let value = version.payload.value_data().map(StringData::inline_bytes);
-        let long = value.filter(|it| is_long(it)).cloned();
-        stand_in(version.dot, version.stamp, long)
+        let long = value.filter(|it| is_repeated_in(index, it)).cloned();
+        Version {
+            dot: version.dot,
+            stamp: version.stamp,
+            payload: Payload::Value(Value::without_expiry(long.unwrap_or_default())),
+        }
     });
     stands_for.collect()
 }

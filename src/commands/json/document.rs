@@ -265,9 +265,9 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     /// Returns whether a JSON value can be stored at `address`: its row key, and the bounds for scanning its descendants, must
     /// fit the store's key length limit.
-    pub(crate) fn fits(&self, address: &Address) -> bool {
+    pub(crate) fn fits(&self, address: &[u8]) -> bool {
         const OVERHEAD: usize = 16;
-        self.key.len() + address.0.len() + OVERHEAD <= MAX_ROW_KEY_BYTES
+        self.key.len() + address.len() + OVERHEAD <= MAX_ROW_KEY_BYTES
     }
 
     fn child(&mut self, parent: &Node, address: Address) -> Result<Option<Node>> {
@@ -278,7 +278,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
     }
 
     pub(crate) fn record(&mut self, address: &Address) -> Result<Option<Record>> {
-        if !self.fits(address) {
+        if !self.fits(&address.0) {
             return Ok(None);
         }
         let Some(row) = self.reader.element(self.key, self.held, &address.0)? else {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::document::{Document, Node, Result};
 use super::json_value::{Json, TOO_LARGE};
-use super::stored_form::{Address, Record, encode, encode_whole};
+use super::stored_form::{Address, Record, encode, for_each_child, put_whole};
 use redynamo_base::kind::Kind;
 use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
 use redynamo_causality::Version;
@@ -27,6 +27,14 @@ const ROW_BYTES: usize = MAX_STRING_BYTES / MAX_JSON_VALUES;
 /// Returns whether `value`, nested at `depth`, stays within the JSON nesting limit.
 pub(super) fn fits_at(depth: usize, value: &Json) -> bool {
     depth + value.depth() <= MAX_JSON_DEPTH
+}
+
+/// The rows of a value, in one buffer.
+#[derive(Default)]
+struct FlatRows {
+    bytes: Vec<u8>,
+    /// Where each row's name and its data begin, and where it ends.
+    bounds: Vec<[usize; 3]>,
 }
 
 pub(super) struct Editor<'a, 'd> {
@@ -174,47 +182,47 @@ impl<'a, 'd> Editor<'a, 'd> {
     /// concurrent writes cannot appear in the new value.
     fn write(&mut self, address: Address, ordinal: u64, value: &Json, levels: usize) -> Result<()> {
         // Convert the value to rows first, so that size limits are checked before the expensive writes.
-        let mut rows = Vec::new();
-        self.flatten(address.clone(), ordinal, value, &mut rows)?;
-        self.remove_below(&address, levels)?;
-        for some in rows.chunks(PAGE_ROWS) {
+        let mut rows = FlatRows::default();
+        self.flatten(&mut address.0.to_vec(), ordinal, value, &mut rows)?;
+        if address.depth() == 0 && levels > 0 {
             let Document { reader, key, .. } = &mut self.document;
-            let elements = some.iter().map(|(address, data)| (&address.0, data));
-            reader.put_elements((key, Kind::Json), elements, Bytes::clone)?;
+            reader.editor().remove_all_elements(key, Kind::Json)?;
+        } else {
+            self.remove_below(&address, levels)?;
+        }
+        let bytes = Bytes::from(rows.bytes);
+        for some in rows.bounds.chunks(PAGE_ROWS) {
+            let Document { reader, key, .. } = &mut self.document;
+            let split = |[name, data, end]: [usize; 3]| (&bytes[name..data], &bytes[data..end]);
+            let elements = some.iter().copied().map(split);
+            reader.put_elements((key, Kind::Json), elements, |data| bytes.slice_ref(data))?;
             self.document.effort.growth.measure()?;
         }
         Ok(())
     }
 
+    /// Adds the rows of the value whose address is `name`.
     fn flatten(
         &mut self,
-        address: Address,
+        name: &mut Vec<u8>,
         ordinal: u64,
         value: &Json,
-        rows: &mut Vec<(Address, Bytes)>,
+        rows: &mut FlatRows,
     ) -> Result<()> {
-        if !self.document.fits(&address) {
+        if !self.document.fits(name) {
             return Err(Fault::LongName.into());
         }
-        let next_ordinal = if let Json::Object(members) = value {
-            members.len() as u64
-        } else {
-            0
-        };
-        let data = encode_whole(value, ordinal, next_ordinal);
-        let bytes = ROW_BYTES + self.document.key.len() + address.0.len() + data.len();
+        let start = rows.bytes.len();
+        rows.bytes.extend_from_slice(name);
+        put_whole(&mut rows.bytes, value, ordinal);
+        let end = rows.bytes.len();
+        rows.bounds.push([start, start + name.len(), end]);
+        let bytes = ROW_BYTES + self.document.key.len() + end - start;
         self.space_left = self.space_left.checked_sub(bytes).ok_or(TOO_LARGE)?;
         self.document.effort.growth.measure()?;
-        rows.push((address.clone(), data));
-        match value {
-            Json::Array(items) => (0..).zip(items).try_for_each(|(at, item)| {
-                self.flatten(address.initial_element(at), 0, item, rows)
-            }),
-            Json::Object(members) => (0..).zip(&**members).try_for_each(|(at, (name, item))| {
-                self.flatten(address.member(name), at, item, rows)
-            }),
-            _ => Ok(()),
-        }
+        for_each_child(name, value, |name, ordinal, child| {
+            self.flatten(name, ordinal, child, rows)
+        })
     }
 
     fn remove_below(&mut self, address: &Address, levels: usize) -> Result<()> {

@@ -43,18 +43,11 @@ impl Address {
     }
 
     pub(crate) fn member(&self, name: &str) -> Address {
-        self.below(1, &[&[MEMBER], name.as_bytes(), &[0xff]])
+        self.below(1, &member_step(name))
     }
 
     pub(crate) fn element(&self, position: &ListPosition) -> Address {
-        self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
-    }
-
-    /// Returns an element's address in an array that is written whole. All nodes choose the same positions; otherwise concurrent
-    /// writes of one document would duplicate its array elements.
-    pub(crate) fn initial_element(&self, index: u64) -> Address {
-        let dot = Dot::new(ActorId(0), index + 1);
-        self.element(&ListPosition::between(None, None, dot))
+        self.below(1, &element_step(&position.encode()))
     }
 
     /// Returns the row range of the children of `container`, the array or object at this address.
@@ -112,25 +105,51 @@ enum Source {
 
 /// Encodes a value without its children, which stay as they are.
 pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
-    encode_with_mark(value, ordinal, next_ordinal, None)
+    carve(0, |out| put_record(out, value, ordinal, next_ordinal))
 }
 
-/// Encodes a value without its children, which are written with it.
-pub(super) fn encode_whole(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
-    let mark = value.is_container().then_some(WRITTEN_WHOLE);
-    encode_with_mark(value, ordinal, next_ordinal, mark)
-}
-
-fn encode_with_mark(value: &Json, ordinal: u64, next_ordinal: u64, mark: Option<u8>) -> Bytes {
-    let text = if let Json::String(text) = value {
-        text.len()
-    } else {
-        0
+/// Appends a value without its children, which are written with it.
+pub(super) fn put_whole(out: &mut Vec<u8>, value: &Json, ordinal: u64) {
+    let next_ordinal = match value {
+        Json::Object(members) => members.len() as u64,
+        _ => 0,
     };
-    carve(text + 24, |out| {
-        put_record(out, value, ordinal, next_ordinal);
-        out.extend(mark);
-    })
+    put_record(out, value, ordinal, next_ordinal);
+    out.extend(value.is_container().then_some(WRITTEN_WHOLE));
+}
+
+/// Calls `each` with the address, the ordinal and the value of each child of a value that is written whole at `name`.
+pub(super) fn for_each_child<E>(
+    name: &mut Vec<u8>,
+    value: &Json,
+    mut each: impl FnMut(&mut Vec<u8>, u64, &Json) -> Result<(), E>,
+) -> Result<(), E> {
+    let (depth, len) = (name[0], name.len());
+    let mut visit = |step: [&[u8]; 3], ordinal, child| {
+        name[0] = depth.saturating_add(1);
+        name.truncate(len);
+        step.iter().for_each(|part| name.put_slice(part));
+        each(name, ordinal, child)
+    };
+    match value {
+        // All nodes choose the same positions; otherwise concurrent writes of one document would duplicate its array elements.
+        Json::Array(items) => (1..).zip(items).try_for_each(|(counter, item)| {
+            let position = ListPosition::between(None, None, Dot::new(ActorId(0), counter));
+            visit(element_step(&position.encode()), 0, item)
+        }),
+        Json::Object(members) => (0..)
+            .zip(&**members)
+            .try_for_each(|(at, (member, item))| visit(member_step(member), at, item)),
+        _ => Ok(()),
+    }
+}
+
+fn member_step(name: &str) -> [&[u8]; 3] {
+    [&[MEMBER], name.as_bytes(), &[0xff]]
+}
+
+fn element_step(position: &[u8]) -> [&[u8]; 3] {
+    [&[ELEMENT], position, &[0]]
 }
 
 fn put_record(out: &mut Vec<u8>, value: &Json, ordinal: u64, next_ordinal: u64) {

@@ -79,7 +79,7 @@ impl Draft<'_> {
     ) -> Result<bool, Fault> {
         let head_at = self.editor().find_or_load_head(key)?;
         let parts = &mut self.rows.collections_mut(head_at).parts;
-        let is_ordered = order::is_kept(kind_summary_mut(parts, kind));
+        let is_ordered = order::is_kept(kind, kind_summary_mut(parts, kind).count);
         let mut editor = self.editor();
         let target = editor.open_element(key, kind.tag(), name)?;
         Ok(editor.set_element(&target, data, ttl, is_ordered))

@@ -54,15 +54,15 @@ fn copy_plain_pages(
     (key, holds): (&[u8], &KeyContents),
     (db, new_key): (Db, &[u8]),
 ) -> Result<Option<Bytes>, Fault> {
-    let kind = match holds.parts[..] {
+    let (kind, count) = match holds.parts[..] {
         [] => return Ok(None),
         [
             CollectionInfo {
                 kind,
+                count,
                 hidden_until: None,
-                ..
             },
-        ] if kind != Kind::Stream => kind,
+        ] if kind != Kind::Stream => (kind, count),
         _ => return Ok(Some(Bytes::new())),
     };
     let (head, tag, mut page) = (draft.head_row_key(key), kind.tag(), PlainPage::default());
@@ -77,8 +77,7 @@ fn copy_plain_pages(
         if next.is_some() && page.elements.len() < PAGE_ROWS {
             break;
         }
-        // The dot of a JSON container precedes those of its content.
-        if kind != Kind::Json {
+        if order::is_kept(kind, count) {
             order::sort_by_insertion(&mut page.elements, |it| it.2);
         }
         let elements = page.elements.drain(..);

@@ -20,14 +20,15 @@ use redynamo_base::{limits, metrics};
 use redynamo_causality::{Cell, CellRef, Clock, KeySummary};
 use redynamo_model::rank::holds_element;
 use redynamo_model::summarize::{
-    added_tombstone_union, index_cell_of, put_index_element, updated_key_summary,
+    added_tombstone_union, index_cell_of, may_have_index_row, plain_index_cell_of,
+    put_index_element, updated_key_summary,
 };
 use redynamo_model::{ElementEdit, ElementEdits, Fault, RowKey, reindex};
 use redynamo_storage::{EditList, EditListWriter};
 
 /// A list of edits ends once it has this size, so that the cache can evict between two.
 const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
-/// A list that replaces all elements may be longer, because the cache sorts it once and cuts it into blocks.
+/// A list that replaces all elements may be longer, because it is sorted once and packed in blocks.
 const MAX_WHOLE_LIST_BYTES: usize = if cfg!(test) { 900 } else { 1 << 20 };
 
 /// The limit for the names of a key that is removed at once, since they wait for the commit together.
@@ -371,6 +372,9 @@ impl RowWriter<'_> {
                 place(edit.after),
             ));
         }
+        if !may_have_index_row(edit.tag, edit.before) && !may_have_index_row(edit.tag, edit.after) {
+            return Ok(());
+        }
         let left = clear.and_then(|clear| edit.after.without(|dot| clear.contains(dot)));
         let shown = left.as_ref().map_or(edit.after, CellRef::from);
         let [old_name, new_name] = &mut editor.index_names;
@@ -392,14 +396,20 @@ impl RowWriter<'_> {
         if old.is_some() && !stays {
             editor.put(&old_name, CellRef::Empty);
         }
-        if let Some(cell) = new.map(|index| index_cell_of(index, shown))
-            && (is_whole || !stays || cell != index_cell_of(index, edit.before))
-        {
-            if self.pages.needs_paging(&cell) {
-                let row = row_of(&new_name);
-                self.put_with_large_values(state, (head, &row), Arc::new(cell), pages, editor)?;
+        let is_same = || index_cell_of(index, shown) == index_cell_of(index, edit.before);
+        if new.is_some() && (is_whole || !stays || !is_same()) {
+            let decoded;
+            let cell = if let CellRef::Plain(plain) = shown {
+                CellRef::Plain(plain_index_cell_of(index, plain))
             } else {
-                editor.put(&new_name, (&cell).into());
+                decoded = index_cell_of(index, shown);
+                CellRef::Decoded(&decoded)
+            };
+            if self.pages.needs_paging(cell) {
+                let (row, cell) = (row_of(&new_name), Arc::new(cell.to_cell()));
+                self.put_with_large_values(state, (head, &row), cell, pages, editor)?;
+            } else {
+                editor.put(&new_name, cell);
             }
         }
         editor.index_names = [old_name, new_name];

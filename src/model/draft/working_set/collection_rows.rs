@@ -119,6 +119,14 @@ impl RowEditor<'_> {
         Ok(())
     }
 
+    /// Removes each element of one type, and leaves the key's deadline for those that the caller writes next.
+    pub fn remove_all_elements(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
+        let head_at = self.find_or_load_head(key)?;
+        let elements = self.load_elements_where(head_at, |tag, _| tag == kind.tag())?;
+        self.remove_elements(elements);
+        Ok(())
+    }
+
     /// Removes the tombstones `dots`, which no node may need any more, from a row. The draft must make no other changes.
     pub fn remove_tombstones(&mut self, row: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
         self.edit_row_uncounted(row, |edit| {

@@ -114,7 +114,8 @@ impl PlainWriter<'_> {
             Some(at) => at,
             None => (self.edits).load(self.source, self.head, (self.tag, element))?,
         };
-        Ok(self.try_set(at, value, order::is_kept(self.summary)))
+        let keeps_order = order::is_kept(self.summary.kind, self.summary.count);
+        Ok(self.try_set(at, value, keeps_order))
     }
 
     /// Returns whether the element is new, or `None` if setting it needs its whole cell. With `keeps_order`, an overwritten one keeps
