@@ -128,6 +128,12 @@ impl RowKey {
         Some((RowTag::of(*tag)?, element))
     }
 
+    /// Returns the key as the client sent it. `None` for an invalid row key.
+    #[inline]
+    pub fn client_key_of(row: &[u8]) -> Option<&[u8]> {
+        row.get(Self::key_byte_range(row)?)
+    }
+
     /// Returns the element name in a row key.
     pub fn element_of(row: &Bytes) -> Bytes {
         Self::tag_offset(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))

@@ -13,7 +13,6 @@ use crate::region::{RegionState, token_span};
 use redynamo_base::id::Region;
 use redynamo_base::rng::Rng;
 use redynamo_model::Fault;
-use redynamo_model::key_reader::kind_of_head;
 
 /// A region with at most this many keys is one slice, because reading them costs less than a seek in each slot.
 const MAX_UNSLICED_KEYS: u64 = 256;
@@ -65,10 +64,10 @@ impl RowReader<'_> {
     ) -> Result<Option<Bytes>, Fault> {
         let mut found = None;
         for tokens in ranges {
-            self.walk_heads_with_state(region, locked_state, tokens, |_, key, cell| {
-                if kind_of_head(cell, now).is_some() {
+            self.walk_keys(region, locked_state, tokens, now, |_, key, kind| {
+                if kind.is_some() {
                     let Some(left) = skipped.checked_sub(1) else {
-                        found = Some(key);
+                        found = Some(Bytes::copy_from_slice(key));
                         return ControlFlow::Break(());
                     };
                     skipped = left;

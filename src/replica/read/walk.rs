@@ -11,7 +11,8 @@ use crate::expiry_index::head_deadline;
 use crate::region::{RegionState, token_span, tokens_of_leaf};
 use redynamo_base::id::Region;
 use redynamo_base::kind::Kind;
-use redynamo_causality::{Cell, Clock};
+use redynamo_base::scratch;
+use redynamo_causality::{Cell, Clock, PlainCell};
 use redynamo_model::draft::Remnant;
 use redynamo_model::key_reader::kind_of_head;
 use redynamo_model::{Fault, PeekedCell, RowKey, RowSource};
@@ -22,6 +23,16 @@ use redynamo_storage::Space;
 pub struct ScannedKey {
     pub token: Token,
     pub key: Bytes,
+}
+
+/// A head row as the store has it.
+struct ScannedHead<'a> {
+    token: Token,
+    key: &'a [u8],
+    row: &'a [u8],
+    raw: &'a [u8],
+    /// That of the region.
+    range_tombstone: Option<&'a Clock>,
 }
 
 impl RowReader<'_> {
@@ -49,25 +60,20 @@ impl RowReader<'_> {
     ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
         let mut keys: Vec<ScannedKey> = Vec::new();
         let mut next = None;
-        self.walk_heads_with_state(
-            region,
-            locked_state,
-            from_token..u64::MAX,
-            |token, key, cell| {
-                let may_follow =
-                    |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
-                if keys.len() >= count && keys.last().is_some_and(may_follow) {
-                    next = Some(token.raw());
-                    return ControlFlow::Break(());
-                }
-                if kind_of_head(cell, now)
-                    .is_some_and(|kind| type_filter.is_none_or(|it| it == kind))
-                {
-                    keys.push(ScannedKey { token, key });
-                }
-                ControlFlow::Continue(())
-            },
-        )?;
+        let tokens = from_token..u64::MAX;
+        self.walk_keys(region, locked_state, tokens, now, |token, key, kind| {
+            let may_follow =
+                |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
+            if keys.len() >= count && keys.last().is_some_and(may_follow) {
+                next = Some(token.raw());
+                return ControlFlow::Break(());
+            }
+            if kind.is_some_and(|kind| type_filter.is_none_or(|it| it == kind)) {
+                let key = Bytes::copy_from_slice(key);
+                keys.push(ScannedKey { token, key });
+            }
+            ControlFlow::Continue(())
+        })?;
         Ok((keys, next))
     }
 
@@ -160,17 +166,41 @@ impl RowReader<'_> {
         region: Region,
         from_token: u64,
         to_token: u64,
-        each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
+        mut each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        self.walk_heads_with_state(region, None, from_token..to_token, each)
+        self.walk_stored_heads(region, None, from_token..to_token, |head| {
+            let cell = self.decode_scanned_head(region, None, &head)?;
+            let key = Bytes::copy_from_slice(head.key);
+            Ok(each(head.token, key, cell.cell()))
+        })
     }
 
-    pub(super) fn walk_heads_with_state(
+    /// Calls `each` with the stored keys of these tokens, and the type of those that exist at `now`, until it breaks.
+    pub(super) fn walk_keys(
         &self,
         region: Region,
         locked_state: Option<&RegionState>,
         tokens: Range<u64>,
-        mut each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
+        now: u64,
+        mut each: impl FnMut(Token, &[u8], Option<Kind>) -> ControlFlow<()>,
+    ) -> Result<(), Fault> {
+        self.walk_stored_heads(region, locked_state, tokens, |head| {
+            let kind = if head.range_tombstone.is_none() && PlainCell::read(head.raw).is_some() {
+                Some(Kind::Text)
+            } else {
+                let cell = self.decode_scanned_head(region, locked_state, &head)?;
+                kind_of_head(cell.cell(), now)
+            };
+            Ok(each(head.token, head.key, kind))
+        })
+    }
+
+    fn walk_stored_heads(
+        &self,
+        region: Region,
+        locked_state: Option<&RegionState>,
+        tokens: Range<u64>,
+        mut each: impl FnMut(ScannedHead) -> Result<ControlFlow<()>, Fault>,
     ) -> Result<(), Fault> {
         let (start, width) = token_span(self.partitions, region.partition);
         let bound = |token| RowKey::token_lower_bound(region.db, token);
@@ -188,50 +218,45 @@ impl RowReader<'_> {
                 state.clear.clone()
             }
         };
-        let mut failed = None;
-        self.store.visit_heads(
-            &first,
-            &end,
-            &mut |row, raw| match self.decode_scanned_head(
-                region,
-                locked_state,
+        let mut visit = |row: &[u8], raw: &[u8]| {
+            let parts = RowKey::token_of(row).zip(RowKey::client_key_of(row));
+            let (token, key) = parts.ok_or_else(|| Fault::Store("invalid row key".into()))?;
+            each(ScannedHead {
+                token,
+                key,
                 row,
                 raw,
-                clear.as_ref(),
-            ) {
-                Ok((parts, cell)) => each(parts.token, parts.key, cell.cell()),
-                Err(error) => {
-                    failed = Some(error);
-                    ControlFlow::Break(())
-                }
-            },
-        )?;
+                range_tombstone: clear.as_ref(),
+            })
+        };
+        let mut failed = None;
+        self.store.visit_heads(&first, &end, &mut |row, raw| {
+            visit(row, raw).unwrap_or_else(|fault| {
+                failed = Some(fault);
+                ControlFlow::Break(())
+            })
+        })?;
         failed.map_or(Ok(()), Err)
     }
 
-    /// Decodes a scanned head row, omitting versions that `range_tombstone` hides.
+    /// Omits the versions that the region's range tombstone hides.
     fn decode_scanned_head(
         &self,
         region: Region,
         locked_state: Option<&RegionState>,
-        row: &[u8],
-        raw: &[u8],
-        range_tombstone: Option<&Clock>,
-    ) -> Result<(RowKey, PeekedCell), Fault> {
-        let row = Bytes::copy_from_slice(row);
-        let parts = RowKey::decode(row.clone())
-            .map_err(|error| Fault::Store(format!("invalid row key: {error}")))?;
-        let cell = decode_into_scratch(raw)?;
-        let shown = match (range_tombstone, cell.summary()) {
-            (None, _) => return Ok((parts, PeekedCell::Own(cell))),
+        head: &ScannedHead,
+    ) -> Result<PeekedCell, Fault> {
+        let (cell, row) = (decode_into_scratch(head.raw)?, || scratch::copy(head.row));
+        let shown = match (head.range_tombstone, cell.summary()) {
+            (None, _) => return Ok(PeekedCell::Own(cell)),
             // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
             // instead.
             (Some(_), Some(_)) => match locked_state {
-                Some(state) => self.locked_region_rows(state).read_row(&row)?,
-                None => self.read_cell(region, &row)?,
+                Some(state) => self.locked_region_rows(state).read_row(&row())?,
+                None => self.read_cell(region, &row())?,
             },
-            (Some(_), None) => without_tombstoned_versions(Arc::new(cell), range_tombstone),
+            (clear, None) => without_tombstoned_versions(Arc::new(cell), clear),
         };
-        Ok((parts, PeekedCell::Shared(shown)))
+        Ok(PeekedCell::Shared(shown))
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::WholeDatabases;
 use super::sweep_error::KeyspaceCommandError;
 use crate::Replicator;
-use crate::step::two_phase::listing_cache::{RegionNodes, truncate_page};
+use crate::step::two_phase::listing_cache::{RegionNodes, page_end};
 use redynamo_base::glob;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::kind::Kind;
@@ -92,9 +92,9 @@ impl KeyScanner<'_> {
         );
         while let Some(token) = from.filter(|_| left > 0) {
             let (keys, next) = self.fetch_key_page(scope, db, token, (left, of)).await?;
-            let (keys, next) = truncate_page((&keys, next), left as usize);
-            left = left.saturating_sub(keys.len() as u32);
-            found.extend(keys.into_iter().map(|(_, key)| key));
+            let (len, next) = page_end((&keys, next), left as usize);
+            left = left.saturating_sub(len as u32);
+            found.extend(keys.into_iter().take(len).map(|(_, key)| key));
             from = next;
         }
         if let Some(pattern) = pattern {
@@ -249,7 +249,10 @@ impl KeyScanner<'_> {
         let asked = regions_by_node(sources).into_iter().map(|(node, regions)| {
             self.fetch_key_page_from_node(node, regions, start_token, count_and_type)
         });
-        let pages = try_join_all(Vec::from_iter(asked)).await?;
+        let mut pages = try_join_all(Vec::from_iter(asked)).await?;
+        if let [only] = &mut pages[..] {
+            return Ok(std::mem::take(only));
+        }
         let next = pages.iter().filter_map(|(_, next)| *next).min();
         let mut keys = Vec::from_iter(pages.into_iter().flat_map(|(keys, _)| keys));
         keys.retain(|(token, _)| next.is_none_or(|next| *token < next));

@@ -59,7 +59,8 @@ impl KeyListingCache {
             return Err(Fault::Stopped);
         };
         let rest = &keys[keys.partition_point(|(token, _)| *token < request.from)..];
-        Ok(truncate_page((rest, *next), request.count))
+        let (len, next) = page_end((rest, *next), request.count);
+        Ok((rest[..len].to_vec(), next))
     }
 
     /// Returns the fetched number of keys in a database. Otherwise notes it as missing, and stops the evaluation.
@@ -125,11 +126,12 @@ impl KeyListingCache {
 /// Regions of one database in ascending order, each with the node at which it is read.
 pub(crate) type RegionNodes = [(Region, NodeId)];
 
-/// Shortens a page to about `count` keys. It ends only where a cursor can.
-pub(crate) fn truncate_page((keys, next): (&[(u64, Bytes)], Option<u64>), count: usize) -> KeyPage {
+/// Returns the length of a page that is shortened to about `count` keys, and where the next begins. It ends only where a cursor can.
+pub(crate) fn page_end(
+    (keys, next): (&[(u64, Bytes)], Option<u64>),
+    count: usize,
+) -> (usize, Option<u64>) {
     let may_end = |at: &usize| Token::ORDER.may_split(keys[at - 1].0, keys[*at].0);
-    match (count.max(1)..keys.len()).find(may_end) {
-        Some(end) => (keys[..end].to_vec(), Some(keys[end].0)),
-        None => (keys.to_vec(), next),
-    }
+    let end = (count.max(1)..keys.len()).find(may_end);
+    end.map_or((keys.len(), next), |end| (end, Some(keys[end].0)))
 }
