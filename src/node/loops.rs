@@ -123,7 +123,9 @@ impl PeriodicJobs {
     }
 
     /// Keeps a purge from queueing deletions faster than they are stored. A full queue would refuse the writes of clients.
-    async fn wait_for_store(&self) -> Result<(), Fault> {
+    ///
+    /// Only full batches are paced. Until its purge ends, a region's writes must read the store, and most regions need one batch.
+    async fn pause_purge(&self, was_batch_full: bool) -> Result<(), Fault> {
         // Flushes and compactions take memory that nothing can refuse, so a purge does not add to it near the limit.
         let is_working = |it: &Replica| {
             let usage = it.store().usage();
@@ -140,6 +142,8 @@ impl PeriodicJobs {
         if self.core.replica().committer().bytes_pending() >= max_page_bytes() {
             self.core.wait_for_commits().await?;
         }
+        let rows = if was_batch_full { PURGE_BATCH_ROWS } else { 0 };
+        self.core.pace_repair(rows, 0).await;
         Ok(())
     }
 
@@ -156,7 +160,6 @@ impl PeriodicJobs {
         self.core.replica().committer().wait(ticket).await?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            self.core.pace_repair(PURGE_BATCH_ROWS, 0).await;
             let purge = move |it: &Replica| {
                 it.reclaimer()
                     .purge_tombstoned_rows(region, ticket, &row, PURGE_BATCH_ROWS)
@@ -164,7 +167,7 @@ impl PeriodicJobs {
             let step = self.core.run_blocking_on_replica(purge).await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
-            self.wait_for_store().await?;
+            self.pause_purge(from.is_some()).await?;
         }
         self.core.wait_for_commits().await?;
         self.core.replica().reclaimer().drop_range_tombstone(region)
@@ -207,9 +210,7 @@ impl PeriodicJobs {
             // The node is stopping and hidden rows may remain, so the key is not marked as purged.
             let Some(step) = step else { return Ok(()) };
             from = step?;
-            self.wait_for_store().await?;
-            let rows = if from.is_some() { PURGE_BATCH_ROWS } else { 0 };
-            self.core.pace_repair(rows, 0).await;
+            self.pause_purge(from.is_some()).await?;
         }
         // Wait until the deletions are committed before marking the key as purged, so that no hidden row is still in the store by
         // then.
