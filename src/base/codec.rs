@@ -42,8 +42,16 @@ pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
 }
 
 /// Splits a variable-length integer of at most nine bytes off a slice.
-#[inline]
+#[inline(always)]
 pub fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    match bytes {
+        [only @ ..0x80, rest @ ..] => Some(((*only).into(), rest)),
+        _ => split_long_varint(bytes),
+    }
+}
+
+#[inline]
+fn split_long_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (at, byte) in bytes.iter().enumerate().take(9) {
         value |= u64::from(byte & 0x7f) << (7 * at);

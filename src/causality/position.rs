@@ -102,8 +102,9 @@ impl ListPosition {
 
     /// Returns a new list position that sorts after this one, by appending one component to this position's path.
     fn child(&self, dot: Dot) -> ListPosition {
-        let step = PathComponent::new(0, dot.actor, signed_counter(dot));
-        ListPosition(self.0.iter().copied().chain([step]).collect())
+        let mut steps = self.0.clone();
+        steps.push(PathComponent::new(0, dot.actor, signed_counter(dot)));
+        ListPosition(steps)
     }
 
     fn sibling_at_depth(
@@ -198,7 +199,7 @@ fn put_sortable_int(out: &mut EncodedPosition, number: i64) {
     } else {
         0x80 + len as u8
     });
-    out.extend(number.to_be_bytes().into_iter().skip(8 - len));
+    out.extend_from_slice_copy(&number.to_be_bytes()[8 - len..]);
 }
 
 fn read_sortable_int(raw: &mut &[u8]) -> Option<i64> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::name::compare_names;
 use super::positions::Positions;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
@@ -301,9 +302,13 @@ impl ElementEdits {
     pub(crate) fn find(&mut self, tag: RowTag, element: &[u8]) -> Option<usize> {
         let (slots, bytes) = (&self.slots, &self.bytes);
         let name_at = |at: usize| (slots[at].tag.byte(), &slice(bytes, slots[at].name)[1..]);
-        if self.ascending == slots.len()
-            && (slots.len().checked_sub(1)).is_none_or(|last| name_at(last) < (tag.byte(), element))
-        {
+        let is_below = |(last_tag, last): (u8, &[u8])| {
+            (last_tag.cmp(&tag.byte()))
+                .then_with(|| compare_names(last, element))
+                .is_lt()
+        };
+        let last = slots.len().checked_sub(1);
+        if self.ascending == slots.len() && last.map(name_at).is_none_or(is_below) {
             return None;
         }
         self.positions.catch_up(slots.len(), name_at);
@@ -417,7 +422,9 @@ impl ElementEdits {
     #[inline]
     fn push_slot(&mut self, tag: RowTag, name: ByteSpan, cell: Held) -> usize {
         let (at, is_live) = (self.slots.len(), !cell.is_empty());
-        let is_below = |last: &Slot| slice(&self.bytes, last.name) < slice(&self.bytes, name);
+        let is_below = |last: &Slot| {
+            compare_names(slice(&self.bytes, last.name), slice(&self.bytes, name)).is_lt()
+        };
         if self.ascending == at && self.slots.last().is_none_or(is_below) {
             self.ascending += 1;
         }

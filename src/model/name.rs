@@ -1,6 +1,8 @@
 //! The encoding of members and fields in row keys: each is prefixed with eight bytes of its hash, so rows sort by hash. A scan
 //! therefore resumes at a hash, one seek finds a random element, and all sets store their members in the same order.
 
+use std::cmp::Ordering;
+
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
@@ -33,6 +35,15 @@ pub fn hashed_name(member: &[u8]) -> SmallVec<u8, 48> {
     let mut name = SmallVec::from(hash_of_member(member).to_be_bytes());
     name.extend_from_slice_copy(member);
     name
+}
+
+/// Compares names bytewise. Their first bytes mostly decide, which needs no call.
+#[inline]
+pub fn compare_names(a: &[u8], b: &[u8]) -> Ordering {
+    match (a.first_chunk(), b.first_chunk()) {
+        (Some(x), Some(y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
+        _ => a.cmp(b),
+    }
 }
 
 /// Returns the hash prefix of an element name.

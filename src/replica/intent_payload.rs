@@ -37,6 +37,8 @@ const LISTS_MARKER: [u8; 4] = [0xff; 4];
 
 /// An owner adds a part's dots to its clock one by one.
 pub(crate) const MAX_LISTED_DOTS: u64 = 1 << 16;
+/// The deltas of a step are about this many times as large as its packed lists.
+const PACKING_RATIO: usize = 4;
 /// No key has as many rows, and no change as many bytes.
 const MAX_COUNT: u64 = 1 << 40;
 
@@ -337,7 +339,7 @@ fn payload_with_lists(intent: &Intent) -> Option<&Bytes> {
 /// Encodes parts whose values are all inline, and whose deltas have about `bytes`. Uses lists only within `max_bytes`.
 pub(crate) fn encode_parts(parts: &mut [EvaluatedPart], bytes: usize, max_bytes: usize) -> Bytes {
     let mut payload = Vec::with_capacity(bytes);
-    if bytes <= max_bytes && parts.iter().any(|it| it.made.is_some()) {
+    if bytes / PACKING_RATIO <= max_bytes && parts.iter().any(|it| it.made.is_some()) {
         payload.extend(LISTS_MARKER);
         parts.iter_mut().for_each(|part| part.put(&mut payload));
     }

@@ -293,3 +293,26 @@ fn committing_a_step_equals_merging_its_delta_whatever_has_overtaken_it() {
         }
     }
 }
+
+#[test]
+fn a_key_that_is_filled_and_renamed_in_one_draft_keeps_its_order_and_leaves_no_tombstone() {
+    for (stored, count) in [(0, 3), (0, 400), (2, 400), (0, 600)] {
+        let ((_, renaming), (_, filling)) = (new(1), new(1));
+        let puts = |key, numbers: std::ops::Range<u64>| {
+            Vec::from_iter(numbers.map(|number| (Verb::Put(number, 1), key, false)))
+        };
+        write_unfenced(&filling, &puts("b", 0..count), false);
+        write_unfenced(&renaming, &puts("a", 0..stored), false);
+        let commands = [puts("a", stored..count), vec![(Verb::Rename, "a", false)]];
+        write_unfenced(&renaming, &commands.concat(), false);
+
+        let [mut renamed, mut filled] = [&renaming, &filling].map(insertion_order);
+        // Rows that are partly stored are copied page by page.
+        if stored > 0 || count > order::MAX_ORDERED_ELEMENTS {
+            renamed.sort();
+            filled.sort();
+        }
+        assert_eq!(renamed, filled, "{stored} of {count}");
+        assert_eq!(all_rows(&renaming).len() as u64, 1 + count);
+    }
+}

@@ -18,7 +18,6 @@
 //!   one replaces a packed key.
 
 use std::borrow::Cow;
-use std::cmp::Ordering;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -352,15 +351,6 @@ impl UnpackedEdits<'_> {
 pub fn split_element_row(row: &[u8]) -> Option<(&[u8], &[u8])> {
     let key = key_of_row(row)?;
     Some((key, &row[key.len()..])).filter(|(_, name)| *name != HEAD_NAME)
-}
-
-/// Compares names bytewise. Their first bytes mostly decide, which needs no call.
-#[inline]
-pub fn compare_names(a: &[u8], b: &[u8]) -> Ordering {
-    match (a.first_chunk(), b.first_chunk()) {
-        (Some(x), Some(y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
-        _ => a.cmp(b),
-    }
 }
 
 /// The name of a head row.

@@ -8,7 +8,7 @@ use crate::key_reader::{CollectionInfo, KeyContents, PAGE_ROWS};
 use crate::order::Insertion;
 use redynamo_causality::PlainCell;
 
-/// Plain elements that were read from the cache, in one buffer.
+/// Plain elements that were read from the cache or the draft, in one buffer.
 #[derive(Default)]
 struct PlainPage {
     bytes: Vec<u8>,
@@ -48,7 +48,7 @@ impl Draft<'_> {
     }
 }
 
-/// Copies a collection for as long as its pages are cached and plain. Returns the cursor of the rest, if there is any.
+/// Copies a collection for as long as its pages are in memory and plain. Returns the cursor of the rest, if there is any.
 fn copy_plain_pages(
     draft: &mut Draft,
     (key, holds): (&[u8], &KeyContents),
@@ -66,18 +66,9 @@ fn copy_plain_pages(
         _ => return Ok(Some(Bytes::new())),
     };
     let (head, tag, mut page) = (draft.head_row_key(key), kind.tag(), PlainPage::default());
-    let end = RowKey::tag_upper_bound(&head, tag);
-    let mut from = Some(RowKey::element(&head, tag, b""));
-    while let Some(first) = &from {
-        let mut take = |name: &[u8], stored: &[u8]| {
-            !long_member::may_be_abbreviated(tag, name) && page.try_push(name, stored)
-        };
-        let next = draft.walk_cached_rows((first, &end), false, &mut take)?;
-        // The insertion order is kept within a page, so a small key must not be cut into two.
-        if next.is_some() && page.elements.len() < PAGE_ROWS {
-            break;
-        }
-        if order::is_kept(kind, count) {
+    let keeps_order = order::is_kept(kind, count);
+    let write = |draft: &mut Draft, page: &mut PlainPage| {
+        if keeps_order {
             order::sort_by_insertion(&mut page.elements, |it| it.2);
         }
         let elements = page.elements.drain(..);
@@ -86,21 +77,42 @@ fn copy_plain_pages(
             draft.put_elements((new_key, kind), elements, Bytes::copy_from_slice)
         })?;
         page.bytes.clear();
+        Ok::<_, Fault>(())
+    };
+    // Programs fill a key and rename it in one transaction.
+    if let Some(own) = draft.editor().all_elements_if_plain(key, (tag, count))? {
+        for some in own.chunks(order::MAX_ORDERED_ELEMENTS as usize) {
+            let plain = some.iter().filter_map(|it| draft.rows.plain_element(*it));
+            plain.for_each(|(name, cell)| page.push(name, cell));
+            write(draft, &mut page)?;
+        }
+        return Ok(None);
+    }
+    let end = RowKey::tag_upper_bound(&head, tag);
+    let mut from = Some(RowKey::element(&head, tag, b""));
+    while let Some(first) = &from {
+        let mut take = |name: &[u8], stored: &[u8]| {
+            let plain =
+                PlainCell::read(stored).filter(|_| !long_member::may_be_abbreviated(tag, name));
+            plain.map(|cell| page.push(name, cell)).is_some()
+        };
+        let next = draft.walk_cached_rows((first, &end), false, &mut take)?;
+        // The insertion order is kept within a page, so a small key must not be cut into two.
+        if next.is_some() && page.elements.len() < PAGE_ROWS {
+            break;
+        }
+        write(draft, &mut page)?;
         from = next;
     }
     Ok(from)
 }
 
 impl PlainPage {
-    fn try_push(&mut self, name: &[u8], stored: &[u8]) -> bool {
-        let Some(plain) = PlainCell::read(stored) else {
-            return false;
-        };
+    fn push(&mut self, name: &[u8], plain: PlainCell) {
         let [name, value] = [name, plain.value].map(|part| {
             self.bytes.extend_from_slice(part);
             self.bytes.len() - part.len()..self.bytes.len()
         });
         (self.elements).push((name, value, order::insertion_of_plain(&plain)));
-        true
     }
 }

@@ -14,6 +14,7 @@ use crate::rank::{RankChanges, holds_element};
 use crate::row::{RowKey, next_row_key};
 use crate::summarize::index_row_of;
 use crate::view::{Fault, KeyedCellIter, RowSource};
+use redynamo_base::kind::RowTag;
 use redynamo_causality::Cell;
 
 /// Work on up to this many rows is not worth avoiding.
@@ -94,6 +95,17 @@ pub(super) struct KeyChanges {
     moves: BTreeMap<Bytes, RankChanges>,
 }
 
+/// Returns an element's row unless it is empty, and its index row if it has one.
+fn with_index_row(
+    head: &[u8],
+    (tag, row): (RowTag, &Bytes),
+    cell: Arc<Cell>,
+) -> impl Iterator<Item = (Bytes, Arc<Cell>)> + use<> {
+    let index = index_row_of(head, tag, row, &cell).map(|(key, cell)| (key, Arc::new(cell)));
+    let own = (!cell.is_empty()).then(|| (row.clone(), cell));
+    own.into_iter().chain(index)
+}
+
 impl KeyChanges {
     /// Makes the next scan see the change of the element at this position.
     #[inline]
@@ -109,6 +121,9 @@ impl KeyChanges {
         // cheaper than updating them row by row.
         if self.stale.len() > FEW_ROWS + self.rows.len() / 8 {
             self.moves.clear();
+            if self.rows.is_empty() && self.replaced.is_empty() {
+                return self.build(head, edits);
+            }
         }
         for at in std::mem::take(&mut self.stale) {
             let after = edits.share(edits.current(at));
@@ -116,14 +131,28 @@ impl KeyChanges {
         }
     }
 
+    /// Sorts the rows once, which costs a fraction of inserting each.
+    fn build(&mut self, head: &Bytes, edits: &ElementEdits) {
+        let (mut rows, mut replaced) = (Vec::new(), Vec::new());
+        for at in std::mem::take(&mut self.stale) {
+            let edit = edits.get(at);
+            let (tag, row) = (edit.tag, edit.row_key(head));
+            if !edit.before.is_empty() {
+                let stored = with_index_row(head, (tag, &row), Arc::new(edit.before.to_cell()));
+                replaced.extend(stored.map(|(key, cell)| (key, holds_element(&cell))));
+            }
+            rows.extend(with_index_row(
+                head,
+                (tag, &row),
+                edits.share(edits.current(at)),
+            ));
+        }
+        (self.rows, self.replaced) = (BTreeMap::from_iter(rows), BTreeMap::from_iter(replaced));
+    }
+
     fn update_row(&mut self, head: &Bytes, edit: ElementEdit, after: Arc<Cell>) {
         let (tag, row) = (edit.tag, edit.row_key(head));
-        let with_index = |cell: Arc<Cell>| {
-            let index = index_row_of(head, tag, &row, &cell);
-            let own = (!cell.is_empty()).then(|| (row.clone(), cell));
-            own.into_iter()
-                .chain(index.map(|(key, cell)| (key, Arc::new(cell))))
-        };
+        let with_index = |cell| with_index_row(head, (tag, &row), cell);
         if !edit.before.is_empty() && !self.replaced.contains_key(&row) {
             for (key, cell) in with_index(Arc::new(edit.before.to_cell())) {
                 let is_ranked = holds_element(&cell);

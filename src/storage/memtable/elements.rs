@@ -11,8 +11,9 @@ use smallvec::SmallVec;
 
 use super::{Index, Row, SpanRows, merge_rows};
 use crate::EditList;
-use crate::edits::{Edit, UnpackedEdits, compare_names};
+use crate::edits::{Edit, UnpackedEdits};
 use crate::pack::{MAX_HEAD_BYTES, unpack};
+use redynamo_model::name::compare_names;
 
 /// The most lists, and their bytes, that a reader has to search or sort.
 const MAX_LISTS: usize = if cfg!(test) { 3 } else { 32 };

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::memtable::Row;
 use redynamo_base::codec::{DecodeError, Decoded, put_varint, split_varint};
-use redynamo_model::name::{HASH_BYTES, hash_of_member};
+use redynamo_model::name::{HASH_BYTES, compare_names, hash_of_member};
 
 const MASKED_BYTES: usize = 24;
 
@@ -358,7 +358,7 @@ impl<'a> Unpacker<'a> {
         let tag = self.name.get(if self.has_hash { 0 } else { HASH_BYTES });
         match tag.zip(bound.first()) {
             Some((tag, first)) if tag != first => tag < first,
-            _ => crate::edits::compare_names(self.name(), bound).is_lt(),
+            _ => compare_names(self.name(), bound).is_lt(),
         }
     }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::draft::collections::kind_summary_mut;
 use crate::key_reader::{ExportedElement, HeadWithSummaries, PAGE_ROWS};
+use crate::name::compare_names;
 use crate::summarize::apply_row_change_to_summary;
 use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_base::limits;
@@ -119,6 +120,29 @@ impl RowEditor<'_> {
         Ok(())
     }
 
+    /// Returns the `count` elements of a key in order, if the draft holds them all and they are [plain](WorkingSet::plain_element).
+    pub(in crate::draft) fn all_elements_if_plain(
+        &mut self,
+        key: &[u8],
+        (tag, count): (RowTag, u64),
+    ) -> Result<Option<Vec<ElementAt>>, Fault> {
+        let head_at = self.find_or_load_head(key)?;
+        let loaded = self.set.keys[head_at].elements.as_ref();
+        // An undone attempt leaves the count wrong.
+        if self.set.withdrew || loaded.is_none_or(|it| (it.len() as u64) < count) {
+            return Ok(None);
+        }
+        let mut all = Vec::from_iter(self.set.live_elements(head_at));
+        let set = &*self.set;
+        let is_plain =
+            |it: &ElementAt| set.element(*it).0 == tag && set.plain_element(*it).is_some();
+        if all.len() as u64 != count || !all.iter().all(is_plain) {
+            return Ok(None);
+        }
+        all.sort_unstable_by(|a, b| compare_names(set.element_name(*a), set.element_name(*b)));
+        Ok(Some(all))
+    }
+
     /// Removes each element of one type, and leaves the key's deadline for those that the caller writes next.
     pub fn remove_all_elements(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
         let head_at = self.find_or_load_head(key)?;
@@ -168,7 +192,8 @@ impl RowEditor<'_> {
         let head_at = self.find_or_load_head(key)?;
         self.set.collections_mut(head_at);
         // A range tombstone records neither counter totals nor deadlines for the other site's writes.
-        let by_row = rows <= row_by_row_delete_max_rows() || self.is_shared(head_at);
+        let by_row = rows.min(self.stored_row_count(head_at)) <= row_by_row_delete_max_rows()
+            || self.is_shared(head_at);
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         let is_foreign = |part: &KindSummary| part.may_have_unseen_increments(Some(actor), forgot);
         if by_row || (rows <= eager_counter_delete_max_rows() && parts.iter().any(is_foreign)) {
@@ -357,6 +382,12 @@ impl RowEditor<'_> {
             .edit(head_at, self.scope)
             .write(Payload::RangeTombstone(clear));
         Ok(())
+    }
+
+    /// A deletion visits the draft's own rows anyway, so only these make a range tombstone worthwhile.
+    fn stored_row_count(&self, head_at: usize) -> u64 {
+        let stored = self.set.keys[head_at].row.before.summary();
+        stored.map_or(0, |it| it.parts.iter().map(|part| part.rows).sum())
     }
 
     fn is_shared(&mut self, head_at: usize) -> bool {

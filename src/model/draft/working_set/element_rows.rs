@@ -46,6 +46,23 @@ impl WorkingSet {
         (tag, &name[1..], edits.view(edits.current(at)))
     }
 
+    #[inline]
+    pub(super) fn element_name(&self, ElementAt { key, at }: ElementAt) -> &[u8] {
+        let edits = self.keys[key].elements.as_ref();
+        edits.map_or(&[], |it| it.name(at).1)
+    }
+
+    /// Returns an element's name and cell, if it is plain and has its whole name.
+    #[inline]
+    pub(in crate::draft) fn plain_element(
+        &self,
+        element: ElementAt,
+    ) -> Option<(&[u8], PlainCell<'_>)> {
+        let (tag, name, cell) = self.element(element);
+        let is_abbreviated = long_member::may_be_abbreviated(tag, name);
+        Some((name, plain_or_absent(cell)??)).filter(|_| !is_abbreviated)
+    }
+
     pub(in crate::draft) fn shared_element(&self, element: ElementAt) -> Arc<Cell> {
         Arc::new(self.element(element).2.to_cell())
     }
