@@ -169,7 +169,10 @@ impl ListedKey {
         let head_len = reader.count()?;
         let lengths: SmallVec<usize, 1> = reader.list(Reader::count)?;
         let head = reader.take(head_len)?;
-        let list = |len| reader.take(len).map(EditList::from_bytes);
+        let list = |len| {
+            let bytes = reader.take(len)?;
+            EditList::check_form(&bytes).map(|()| EditList::from_bytes(bytes))
+        };
         let lists: SmallVec<_, 1> = lengths.into_iter().map(list).collect::<Decoded<_>>()?;
         let mut key = ListedKey {
             head,

@@ -277,6 +277,7 @@ fn a_store_of_the_former_format_holds_only_intents_that_its_release_reads() {
             stored.decode_plain_deltas().unwrap(),
             decode_deltas(&sent).unwrap()
         );
+        assert!(!follow(&owner, &sent));
     }
 }
 

@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 
 use super::pack::{BLOCK_BYTES, MAX_HEAD_BYTES, PackedRun, Packer, take, take_number};
 use super::{Batch, Change, Space};
-use redynamo_base::codec::{put_bytes, put_varint, split_varint};
+use redynamo_base::codec::{DecodeError, Decoded, put_bytes, put_varint, split_varint};
 use redynamo_base::scratch::carve;
 use redynamo_model::RowKey;
 use redynamo_model::name::HASH_BYTES;
@@ -200,6 +200,15 @@ impl EditList {
     /// Returns the whole list that writes these elements.
     pub fn of_run(run: PackedRun) -> EditList {
         EditList([&[PACKED], run.bytes()].concat().into())
+    }
+
+    /// Fails for a list of an unknown form, which would be read as one that removes all elements.
+    #[inline]
+    pub fn check_form(bytes: &[u8]) -> Decoded<()> {
+        let is_known = matches!(bytes, [PARTIAL | PACKED | AFTER_REMOVALS | BLOCKS, ..]);
+        is_known
+            .then_some(())
+            .ok_or(DecodeError::Unknown("edit list"))
     }
 
     /// Wraps bytes that [`EditList::bytes`] returned.
@@ -463,6 +472,7 @@ mod tests {
         let blocks = [1, 2, 3, 4].map(block).concat();
         assert_eq!(list.bytes()[..], [&[BLOCKS], &blocks[..]].concat());
         assert_eq!(list.runs_within((&[1, 2, 0], &[1, 3])).len(), 2);
+        assert!(EditList::check_form(list.bytes()).is_ok() && EditList::check_form(&[1]).is_err());
     }
 
     proptest! {

@@ -20,7 +20,7 @@ use memchr::memmem;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::memtable::Row;
-use super::{Change, Space};
+use super::{Change, EditList, Space};
 use redynamo_base::codec::{DecodeError, Decoded, Reader};
 
 const SEGMENT_MAGIC: [u8; 8] = *b"redynamJ";
@@ -271,6 +271,9 @@ pub(super) fn read_rows_and_repeats(
         let both = both.ok_or(DecodeError::Truncated)?;
         let row = Row::new(both, key_len, kind & TOMBSTONE_FLAG != 0);
         let is_list = kind & EDIT_LIST_FLAG != 0;
+        if is_list {
+            EditList::check_form(row.value_slice().unwrap_or_default())?;
+        }
         each(*space, if is_list { row.into_edit_list() } else { row });
     }
     if at == rows.len() {

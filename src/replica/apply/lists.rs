@@ -25,6 +25,10 @@ fn has_local_rows(head: &Cell) -> bool {
 impl ListedPart {
     /// Stores the lists of another node's committed step. Returns false, and changes nothing, if the part must be merged instead.
     pub fn try_apply(&mut self, replica: &Replica, now: u64) -> Result<bool, Fault> {
+        // The former format must log the name of each removed row.
+        if !replica.store.is_format_raised() {
+            return Ok(false);
+        }
         let mut state = replica.lock_or_reserve(self.region, &|| self.key_set(), false)?;
         replica.row_writer().try_apply_lists(&mut state, self, now)
     }

@@ -174,9 +174,13 @@ impl CachedKey {
         starts_empty: bool,
         edits: Option<&EditList>,
     ) -> Option<CachedKey> {
-        let written = |it: &EditList| match it.is_whole() {
-            true => it.runs().map(|run| run.bytes().len()).sum(),
-            false => it.bytes().len(),
+        let written = |it: &EditList| {
+            let runs = it.runs().map(|run| run.bytes().len());
+            if it.is_whole() {
+                runs.sum()
+            } else {
+                it.bytes().len()
+            }
         };
         if edits.map_or(0, written) > MAX_PACKED_KEY_BYTES {
             return None;
