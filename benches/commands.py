@@ -26,6 +26,7 @@ sys.path.insert(0, str(HERE.parent / "tests" / "clients"))
 import nodes
 
 SECONDS = 0.06
+PURGE_INTERVAL_SECONDS = 0.11
 GROUPS = ["string", "hash", "set", "sorted-set", "geo", "list", "stream", "bitmap", "hyperloglog", "json", "bf", "generic"]
 # These need another server or a replica, or serve only tools.
 LEFT_OUT = {"MIGRATE", "WAIT", "WAITAOF", "PFDEBUG", "BF.DEBUG", "BF.LOADCHUNK"}
@@ -94,17 +95,22 @@ def exchange(link: socket.socket, requests: bytes) -> None:
 
 def measure(server: nodes.Server, operation: str, size: int) -> float | nodes.Failure:
     with contextlib.closing(nodes.Client(server.port)) as client, socket.create_connection(("127.0.0.1", server.port)) as link:
-        client.pipeline([["FLUSHALL"], *(it for key in set(operation.split()) for it in fill(key, size))])
+        client.ask("FLUSHALL")
+        # Until a node has purged the flushed rows, its writes read the store.
+        time.sleep(PURGE_INTERVAL_SECONDS)
+        await_rest(server)
+        client.pipeline([it for key in set(operation.split()) for it in fill(key, size)])
         dumped = b""
         if "DUMPED" in operation:
             client.send("DUMP set")
             dumped = client.replies.read(int(client.line()[1:]) + 2)[:-2]
         floats = json.dumps([at / 997 - 3 for at in range(size)])
+        values: dict[str, Words] = {"DUMPED": [dumped], "FLOATS": [floats], "MEMBERS": [f"m{at}" for at in range(size)]}
         await_rest(server)
 
         def commands(number: int) -> Iterator[Words]:
             for line in operation.replace("#", str(number)).replace("~", str(size // 2)).split(" ; "):
-                yield [{"DUMPED": dumped, "FLOATS": floats}.get(it, it) for it in line.split()]
+                yield [value for word in line.split() for value in values.get(word, [word])]
 
         began = time.monotonic()
         for reply in client.pipeline(list(commands(1))):
