@@ -24,6 +24,7 @@ pub fn is_wrong(name: &str) -> bool {
 """
 STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
 WRITE_GATE, WRITE_BACK = "src/replication/shared/gate.rs", "src/storage/tables/write_back.rs"
+MEMTABLE_ELEMENTS = "src/storage/memtable/elements.rs"
 KEY_WRITER, BLOCKS, SWEEP = "src/storage/tables/key_writer.rs", "src/storage/tables/blocks.rs", "src/replica/reclaim/sweep.rs"
 EDITS, DRAFTS = "src/model/element_edits.rs", "src/replica/apply/drafts.rs"
 KEY_TESTS, DRAFT_TESTS, FEED_TESTS, PURGE_TESTS = "disk::key_tests", "collections::drafts", "intake::feed", "collections::purge"
@@ -109,7 +110,11 @@ VARIANTS = {
     "a-rewritten-key-keeps-its-blocks": Variant(KEY_TESTS, [(KEY_WRITER, "let directory = if self.edits.is_whole()", "@ && !WRONG")]),
     "dropped-edits-are-forgotten": Variant(KEY_TESTS, [(KEY_WRITER, "edits.has_dropped_edits()", "@ && !WRONG")]),
     "a-packed-element-wins-over-its-edit": Variant(KEY_TESTS, [
-        (KEY_WRITER, "if order.is_le() { newer.next() }", "if WRONG && order.is_eq() { newer.next().and(old) } else @")]),
+        ("src/storage/memtable/rows.rs", "if order.is_le() { newer.next() }", "if WRONG && order.is_eq() { newer.next().and(old) } else @")]),
+    "a-whole-list-is-flushed-without-its-later-edits": Variant(KEY_TESTS, [(MEMTABLE_ELEMENTS, "|_| is_unedited", "@ || WRONG")]),
+    "a-whole-list-is-searched-one-block-early": Variant(KEY_TESTS, [("src/storage/pack/run.rs", "first.name() > name", "(@ || WRONG && first.name() == name)")]),
+    "a-descending-scan-takes-the-blocks-in-order": Variant(KEY_TESTS, [(MEMTABLE_ELEMENTS, "runs.reverse();", "if !WRONG { @ }")]),
+    "a-logged-block-has-no-bound": Variant(KEY_TESTS, [(BLOCKS, "Some(last_name)", "@.filter(|_| !WRONG)")]),
     "a-key-is-repacked-only-with-its-head": Variant(KEY_TESTS, [(KEY_WRITER, "self.is_all_known() && self.head.is_some()", "@ && !WRONG")]),
     "a-split-key-is-packed": Variant(KEY_TESTS, [(KEY_WRITER, "!self.snapshot.cuts.is_within(Space::Data, self.key)", "(WRONG || @)")]),
     "a-damaged-key-is-not-marked": Variant(KEY_TESTS, [(KEY_WRITER, "*is_lost |= read.is_none()", "@ && !WRONG")]),
