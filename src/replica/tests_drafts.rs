@@ -316,3 +316,36 @@ fn a_key_that_is_filled_and_renamed_in_one_draft_keeps_its_order_and_leaves_no_t
         assert_eq!(all_rows(&renaming).len() as u64, 1 + count);
     }
 }
+
+#[test]
+fn a_large_key_is_deleted_at_once_if_as_many_rows_replace_it() {
+    for (count, is_purged_later) in [(2, true), (100, false)] {
+        let (_, replica) = new(1);
+        write_unfenced(&replica, &[(Verb::Refill(150), "a", false)], false);
+        write_unfenced(&replica, &[(Verb::Refill(count), "a", false)], false);
+        let keys = replica.reclaimer().keys_to_purge(REGION);
+        assert_eq!(!keys.is_empty(), is_purged_later);
+        assert_eq!(all_rows(&replica).len() as u64, 1 + count);
+        replica.audit_memory_against_store();
+    }
+}
+
+#[test]
+fn hidden_rows_are_found_together_as_they_are_one_by_one_over_several_pages() {
+    let (_, replica) = new(1);
+    let puts = Vec::from_iter((0..600).map(|number| (Verb::Put(number, 4_000), "a", false)));
+    write_unfenced(&replica, &puts, false);
+    write_unfenced(&replica, &[(Verb::Delete, "a", false)], false);
+    let (state, head) = (replica.regions.lock(REGION), RowKey::head(REGION.db, b"a"));
+    let rows = replica.reader().locked_region_rows(&state);
+    for numbers in [200..900, 590..610] {
+        let name = |number: u64| with_hash_prefix(number.to_string().as_bytes());
+        let row = |number| RowKey::element(&head, Kind::Hash.tag(), &name(number));
+        let wanted = Vec::from_iter(numbers.clone().map(row));
+        let cells = rows.read_all_including_tombstoned(&wanted).unwrap();
+        for ((row, cell), number) in wanted.iter().zip(cells).zip(numbers) {
+            assert_eq!(cell.is_empty(), number >= 600);
+            assert_eq!(cell, rows.read_including_tombstoned(row).unwrap());
+        }
+    }
+}

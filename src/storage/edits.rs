@@ -35,6 +35,9 @@ const AFTER_REMOVALS: u8 = 3;
 const BLOCKS: u8 = 4;
 const UNNAMED_REMOVALS: [u8; 2] = [AFTER_REMOVALS, 0];
 
+/// Each thread keeps a writer.
+const MAX_KEPT_BUFFER_BYTES: usize = 1 << 20;
+
 /// An encoded list of edits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EditList(Bytes);
@@ -110,8 +113,10 @@ impl EditListWriter {
 
     /// Forgets the edits so far.
     pub fn clear(&mut self) {
-        self.edits.clear();
-        self.removals.clear();
+        for buffer in [&mut self.edits, &mut self.removals] {
+            buffer.clear();
+            buffer.shrink_to(MAX_KEPT_BUFFER_BYTES);
+        }
         self.is_whole = false;
     }
 }

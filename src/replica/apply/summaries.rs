@@ -29,13 +29,19 @@ use redynamo_storage::{EditList, EditListWriter};
 /// A list of edits ends once it has this size, so that the cache can evict between two.
 const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
 /// A list that replaces all elements may be longer, because it is sorted once and packed in blocks.
-const MAX_WHOLE_LIST_BYTES: usize = if cfg!(test) { 900 } else { 1 << 20 };
+fn max_whole_list_bytes(cache_bytes: u64) -> usize {
+    if cfg!(test) {
+        900
+    } else {
+        (cache_bytes / 16).clamp(1 << 20, 16 << 20) as usize
+    }
+}
 
 /// The limit for the names of a key that is removed at once, since they wait for the commit together.
 const MAX_DROPPED_NAME_BYTES: usize = 1 << 20;
 
 /// Returns the size up to which a deleted key is removed at once. That takes about as long as Redis' `DEL`.
-fn max_dropped_rows() -> u64 {
+fn max_dropped_rows() -> usize {
     if cfg!(test) || limits::are_shrunk() {
         16
     } else {
@@ -83,6 +89,7 @@ pub(crate) struct KeyEdits {
 struct KeyEditor {
     edits: KeyEdits,
     list: EditListWriter,
+    max_whole_list_bytes: usize,
     /// The encoded cell of the last edit.
     stored: Vec<u8>,
     /// For the names of an element's former and new index row.
@@ -91,11 +98,12 @@ struct KeyEditor {
 
 impl KeyEditor {
     #[inline]
-    fn new() -> KeyEditor {
+    fn new(cache_bytes: u64) -> KeyEditor {
         let (list, [stored, index_names @ ..]) = BUFFERS.take();
         KeyEditor {
             edits: KeyEdits::default(),
             list,
+            max_whole_list_bytes: max_whole_list_bytes(cache_bytes),
             stored,
             index_names,
         }
@@ -120,7 +128,7 @@ impl KeyEditor {
     #[inline]
     fn put_stored(&mut self, name: &[u8], cell: CellRef, stored: &[u8]) {
         let limit = if self.list.is_whole() {
-            MAX_WHOLE_LIST_BYTES
+            self.max_whole_list_bytes
         } else {
             MAX_LIST_BYTES
         };
@@ -180,7 +188,7 @@ impl RowWriter<'_> {
         key: &KeyUpdate,
         pages: &mut PageChanges,
     ) -> Result<KeyEdits, Fault> {
-        let mut editor = KeyEditor::new();
+        let mut editor = KeyEditor::new(self.row_cache.capacity());
         self.edit_key_with(state, key, pages, &mut editor)?;
         Ok(editor.finish())
     }
@@ -231,7 +239,7 @@ impl RowWriter<'_> {
             let is_hidden = |it: ElementEdit| it.after.dots().any(|dot| clear.contains(dot));
             !needs_purge
                 && !key.edits().any(is_hidden)
-                && self.remove_cached_rows(state, (head, before), editor)
+                && self.remove_cached_rows(state, key, editor)
         });
         if is_dropped {
             summary.hidden = None;
@@ -313,11 +321,15 @@ impl RowWriter<'_> {
     fn remove_cached_rows(
         &self,
         state: &RegionState,
-        (row, head): (&Bytes, &Cell),
+        key: &KeyUpdate,
         editor: &mut KeyEditor,
     ) -> bool {
-        let parts = head.summary().map_or(&[][..], |it| &it.parts);
-        if !(1..=max_dropped_rows()).contains(&parts.iter().map(|part| part.rows).sum()) {
+        let (row, edits) = (&key.head, key.elements.as_ref().map_or(0, |it| it.len()));
+        let parts = key.before.summary().map_or(&[][..], |it| &it.parts);
+        // A change that refills the key would otherwise have to look for a hidden row under each of its names.
+        let times = 1 + 2 * edits / max_dropped_rows();
+        let rows: u64 = parts.iter().map(|part| part.rows).sum();
+        if rows == 0 || rows > (times * max_dropped_rows()) as u64 {
             return false;
         }
         let (mut freed, mut name_bytes, list) = (DataSize::default(), 0, &mut editor.list);
@@ -332,7 +344,7 @@ impl RowWriter<'_> {
                     .account_for_removal(row.len() - 1, name, stored)
                     .is_ok()
                     && !self.may_be_in_pages(name, stored)
-                    && name_bytes < MAX_DROPPED_NAME_BYTES
+                    && name_bytes < times * MAX_DROPPED_NAME_BYTES
             });
         if is_complete {
             editor.edits.growth.add(&freed);

@@ -31,6 +31,9 @@ const CACHE_COPY_MAX_ROWS_AND_BYTES: (usize, usize) = if cfg!(test) {
 /// Fewer rows are looked up one by one, since a scan may have to skip thousands of deleted rows between them.
 const MIN_SCANNED_ROWS: usize = if cfg!(test) { 2 } else { 16 };
 
+/// Scanning this many rows costs less than looking one up.
+const SCANNED_ROWS_PER_LOOKUP: usize = 4;
+
 /// A row key and the encoded row.
 type StoredRow = (Bytes, Bytes);
 
@@ -298,25 +301,38 @@ impl RegionRows<'_> {
         (rows, end.unwrap_or(WalkEnd::Unknown(Vec::new())))
     }
 
-    /// Like [`Self::read_including_tombstoned`], for several elements of one key. One scan finds many if they are neighbours or most of the key.
+    /// Like [`Self::read_including_tombstoned`], for several elements of one key. A scan finds many if they are neighbours or most
+    /// of the key. It ends once it has passed too many others.
     pub(crate) fn read_all_including_tombstoned(
         &self,
         rows: &[Bytes],
     ) -> Result<Vec<Arc<Cell>>, Fault> {
-        let (scanned, end) = match rows.iter().min().zip(rows.iter().max()) {
-            Some((first, last)) if rows.len() >= MIN_SCANNED_ROWS => {
-                let scan = RangeScan::new(first, &next_row_key(last), false);
-                let (scanned, next) = self.read_stored_range(&scan, 2 * rows.len())?;
-                (scanned, next.unwrap_or(scan.to))
+        let mut cells = vec![Cell::shared_empty(); rows.len()];
+        let mut wanted = Vec::from_iter(rows.iter().zip(&mut cells));
+        wanted.sort_unstable_by_key(|(row, _)| *row);
+        let (mut wanted, mut budget) = (&mut wanted[..], SCANNED_ROWS_PER_LOOKUP * rows.len());
+        while wanted.len() >= MIN_SCANNED_ROWS
+            && budget > 0
+            && let [(first, _), .., (last, _)] = wanted
+        {
+            let scan = RangeScan::new(first, &next_row_key(last), false);
+            let (scanned, next) = self.read_stored_range(&scan, budget)?;
+            budget = budget.saturating_sub(scanned.len().max(1));
+            let end = next.unwrap_or(scan.to);
+            let passed;
+            (passed, wanted) = wanted.split_at_mut(wanted.partition_point(|it| *it.0 < end));
+            let mut scanned = scanned.into_iter().peekable();
+            for (row, cell) in passed {
+                while scanned.next_if(|(other, _)| other < row).is_some() {}
+                if let Some((_, stored)) = scanned.next_if(|(other, _)| other == row) {
+                    **cell = decode_zero_copy(stored)?;
+                }
             }
-            _ => Default::default(),
-        };
-        let read = |row: &Bytes| match scanned.binary_search_by_key(&row, |(row, _)| row) {
-            Ok(at) => decode_zero_copy(scanned[at].1.clone()),
-            Err(_) if *row < end => Ok(Cell::shared_empty()),
-            Err(_) => self.read_including_tombstoned(row),
-        };
-        rows.iter().map(read).collect()
+        }
+        for (row, cell) in wanted {
+            **cell = self.read_including_tombstoned(row)?;
+        }
+        Ok(cells)
     }
 
     /// Reads a range from the store and the commit queue, and caches the visible rows and some that follow them.
