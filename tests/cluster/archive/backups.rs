@@ -1,5 +1,7 @@
 //! Beside an archive in a shared location, a backup keeps one of its moments instead of copying the data.
 
+use redynamo::storage::backup::pieces::MOMENT_LASTS_MS;
+
 use super::super::bucket::backups;
 use super::*;
 
@@ -52,6 +54,8 @@ fn a_backup_costs_what_has_changed_and_outlasts_the_archives_time() {
     );
 
     say_all(node, &["FLUSHALL"]);
+    // The moment that the backup keeps would still stand for an earlier time.
+    std::thread::sleep(std::time::Duration::from_millis(MOMENT_LASTS_MS));
     let flushed = moment(&cluster);
     say_all(node, &["CONFIG SET archive-keep 4s"]);
     eventually("later moments have expired", || {
