@@ -26,7 +26,6 @@ sys.path.insert(0, str(HERE.parent / "tests" / "clients"))
 import nodes
 
 SECONDS = 0.06
-PURGE_INTERVAL_SECONDS = 0.11
 GROUPS = ["string", "hash", "set", "sorted-set", "geo", "list", "stream", "bitmap", "hyperloglog", "json", "bf", "generic"]
 # These need another server or a replica, or serve only tools.
 LEFT_OUT = {"MIGRATE", "WAIT", "WAITAOF", "PFDEBUG", "BF.DEBUG", "BF.LOADCHUNK"}
@@ -77,7 +76,7 @@ def cpu_of(server: nodes.Server) -> float:
 
 
 def await_rest(server: nodes.Server) -> None:
-    """Waits for the work that a flush or a filling has left to the background."""
+    """Waits for the work that a deletion or a filling has left to the background."""
     calm = 0
     while calm < 2:
         before = cpu_of(server)
@@ -95,10 +94,8 @@ def exchange(link: socket.socket, requests: bytes) -> None:
 
 def measure(server: nodes.Server, operation: str, size: int) -> float | nodes.Failure:
     with contextlib.closing(nodes.Client(server.port)) as client, socket.create_connection(("127.0.0.1", server.port)) as link:
-        client.ask("FLUSHALL")
-        # Until a node has purged the flushed rows, its writes read the store.
-        time.sleep(PURGE_INTERVAL_SECONDS)
-        await_rest(server)
+        # After FLUSHALL a node's writes read the store, until it has purged the flushed rows.
+        client.pipeline([["DEL", key] for key in client.ask("KEYS", "*")])
         client.pipeline([it for key in set(operation.split()) for it in fill(key, size)])
         dumped = b""
         if "DUMPED" in operation:
