@@ -60,7 +60,7 @@ impl WorkingSet {
     ) -> Option<(&[u8], PlainCell<'_>)> {
         let (tag, name, cell) = self.element(element);
         let is_abbreviated = long_member::may_be_abbreviated(tag, name);
-        Some((name, plain_or_absent(cell)??)).filter(|_| !is_abbreviated)
+        (!is_abbreviated).then_some((name, plain_or_absent(cell)??))
     }
 
     pub(in crate::draft) fn shared_element(&self, element: ElementAt) -> Arc<Cell> {
