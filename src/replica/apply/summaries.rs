@@ -28,7 +28,8 @@ use redynamo_storage::{EditList, EditListWriter};
 
 /// A list of edits ends once it has this size, so that the cache can evict between two.
 const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
-/// A list that replaces all elements may be longer, because it is sorted once and packed in blocks.
+/// A list that replaces all elements may be longer, because it is sorted once and packed in blocks. The cache takes it without
+/// evicting in between, so it must be a small part of that.
 fn max_whole_list_bytes(cache_bytes: u64) -> usize {
     if cfg!(test) {
         900
@@ -326,7 +327,8 @@ impl RowWriter<'_> {
     ) -> bool {
         let (row, edits) = (&key.head, key.elements.as_ref().map_or(0, |it| it.len()));
         let parts = key.before.summary().map_or(&[][..], |it| &it.parts);
-        // A change that refills the key would otherwise have to look for a hidden row under each of its names.
+        // Both limits grow with the edits, by two rows for each. A change that refills the key is that long anyway, and would
+        // otherwise have to look for a hidden row under each of its names.
         let times = 1 + 2 * edits / max_dropped_rows();
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
         if rows == 0 || rows > (times * max_dropped_rows()) as u64 {
